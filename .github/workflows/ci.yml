@@ -16,7 +16,7 @@ concurrency:
 
 env:
   # Pinned because warnings are errors, and each Rust release adds lints.
-  RUSTUP_TOOLCHAIN: "1.95"
+  RUSTUP_TOOLCHAIN: "1.100"
 
 jobs:
   test:

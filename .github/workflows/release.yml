@@ -29,7 +29,7 @@ jobs:
       - name: Install Rust
         run: |
           apt-get update && apt-get install -y --no-install-recommends ca-certificates curl
-          curl --proto '=https' --tlsv1.2 -sSf https://sh.rustup.rs | sh -s -- -y --profile minimal --default-toolchain 1.95
+          curl --proto '=https' --tlsv1.2 -sSf https://sh.rustup.rs | sh -s -- -y --profile minimal --default-toolchain 1.100
 
       - name: Build the packages
         run: packaging/release build "$GITHUB_REF_NAME" packages

@@ -11,7 +11,7 @@ permissions:
 
 env:
   # The same version as in ci.yml and release.yml.
-  RUSTUP_TOOLCHAIN: "1.95"
+  RUSTUP_TOOLCHAIN: "1.100"
 
 jobs:
   audit:
@@ -30,21 +30,6 @@ jobs:
 
       - name: Check the dependencies
         run: make audit
-
-  oldest-rust:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 60
-    steps:
-      - uses: actions/checkout@v5
-        with:
-          persist-credentials: false
-
-      # The README promises that `make test` works with this version too, so the tests are built as well.
-      - name: Build with the rust-version of Cargo.toml
-        run: |
-          version=$(sed -n 's/^rust-version *= *"\(.*\)"/\1/p' Cargo.toml)
-          rustup toolchain install "$version" --profile minimal
-          cargo "+$version" build --locked --workspace --bins --tests
 
   tarball:
     strategy:

@@ -1,6 +1,8 @@
 //! Parsing and validation of the host, network and node addresses that users enter.
 
+use alloc::format;
 use alloc::string::String;
+use alloc::vec::Vec;
 use core::fmt;
 use core::net::{AddrParseError, IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use core::str::FromStr;
@@ -109,7 +111,7 @@ pub fn is_public(ip: IpAddr) -> bool {
 
 /// A prefix in CIDR notation, as a user wrote it.
 ///
-/// Unlike [`IpNet`], it refuses leading zeros in an IPv4 address, which some programs read as octal.
+/// Unlike [`IpNet`], it explains why it refuses leading zeros in an IPv4 address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub struct Prefix(pub IpNet);
@@ -126,7 +128,7 @@ impl FromStr for Prefix {
     type Err = ParsePrefixError;
 
     fn from_str(text: &str) -> Result<Prefix, ParsePrefixError> {
-        let prefix = text.parse().map_err(|_| ParsePrefixError::Malformed)?;
+        let prefix = stored_prefix(text).ok_or(ParsePrefixError::Malformed)?;
         let address = text.split('/').next().unwrap_or(text);
         match address.parse::<IpAddr>() {
             Ok(_) => Ok(Prefix(prefix)),
@@ -134,6 +136,32 @@ impl FromStr for Prefix {
             Err(_) => Err(ParsePrefixError::Malformed),
         }
     }
+}
+
+/// Parses a prefix in the options of a stored network. Those may have leading zeros in a decimal octet, or a `::` beside eight groups.
+pub(crate) fn stored_prefix(text: &str) -> Option<IpNet> {
+    if let Ok(prefix) = text.parse() {
+        return Some(prefix);
+    }
+
+    let (address, length) = text.split_once('/')?;
+    let (groups, last) = address.split_at(address.rfind(':').map_or(0, |colon| colon + 1));
+    let plain = if last.contains('.') {
+        let octets: Vec<u8> = last.split('.').map(decimal_octet).collect::<Option<_>>()?;
+        format!("{groups}{}", Ipv4Addr::from(<[u8; 4]>::try_from(octets).ok()?))
+    } else if address.matches("::").count() == 1 {
+        address.replace("::", ":").trim_matches(':').into()
+    } else {
+        return None;
+    };
+    format!("{plain}/{length}").parse().ok()
+}
+
+fn decimal_octet(text: &str) -> Option<u8> {
+    if text.len() > 3 || text.starts_with('+') {
+        return None;
+    }
+    text.parse().ok()
 }
 
 impl TryFrom<String> for Prefix {
@@ -322,6 +350,20 @@ mod tests {
             assert_eq!(text.parse::<Prefix>(), Err(ParsePrefixError::LeadingZeros(text.into())));
         }
         assert_eq!("10.0.0.0".parse::<Prefix>(), Err(ParsePrefixError::Malformed));
+    }
+
+    #[test]
+    fn stored_prefixes_keep_their_meaning() {
+        for (stored, meant) in [
+            ("010.060.000.000/24", "10.60.0.0/24"),
+            ("::ffff:010.0.0.0/104", "::ffff:10.0.0.0/104"),
+            ("1:2:3:4::5:6:7:8/128", "1:2:3:4:5:6:7:8/128"),
+        ] {
+            assert_eq!(stored_prefix(stored), meant.parse().ok(), "{stored}");
+        }
+        for text in ["0010.0.0.0/8", "+10.0.0.0/8", "010.0.0/8", "010.0.0.0", "0256.0.0.0/8", "1::2::3/64"] {
+            assert_eq!(stored_prefix(text), None, "{text}");
+        }
     }
 
     #[test]

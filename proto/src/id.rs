@@ -215,7 +215,7 @@ pub fn parse_hex<const N: usize>(s: &str) -> Option<[u8; N]> {
         return None;
     }
     let mut out = [0; N];
-    for (byte, pair) in out.iter_mut().zip(s.as_bytes().chunks_exact(2)) {
+    for (byte, pair) in out.iter_mut().zip(s.as_bytes().as_chunks::<2>().0) {
         *byte = u8::from_str_radix(core::str::from_utf8(pair).ok()?, 16).ok()?;
     }
     Some(out)
@@ -433,7 +433,7 @@ mod tests {
         let json = serde_json::to_string(&id).unwrap();
         assert_eq!(json.len(), 66);
         assert_eq!(serde_json::from_str::<NetworkId>(&json).unwrap(), id);
-        let bytes = postcard::to_allocvec(&id).unwrap();
+        let bytes = postcard::to_vec(&id).unwrap();
         assert_eq!(bytes.len(), 32);
         assert_eq!(postcard::from_bytes::<NetworkId>(&bytes).unwrap(), id);
     }

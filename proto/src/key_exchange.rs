@@ -52,7 +52,7 @@ mod tests {
         let address = "10.0.0.1:7946".parse().unwrap();
         let offer = KeyOffer { public_key: [7; 32], index: KeyIndex(5), address, has_aes: true };
         let bytes = [&[0][..], &[7; 32], &[5, 0, 10, 0, 0, 1, 0x8a, 0x3e, 1]].concat();
-        assert_eq!(postcard::to_allocvec(&offer).unwrap(), bytes);
+        assert_eq!(postcard::to_vec(&offer).unwrap(), bytes);
         assert_eq!(postcard::from_bytes(&bytes), Ok(offer));
     }
 }

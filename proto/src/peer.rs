@@ -174,7 +174,7 @@ pub enum DecodeError {
 
 impl Message {
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_allocvec(&(VERSION, self)).expect("plain data into memory can always be encoded")
+        postcard::to_vec(&(VERSION, self)).expect("plain data into memory can always be encoded")
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Message, DecodeError> {

@@ -131,7 +131,7 @@ fn answered_number(packet: &[u8]) -> Option<u32> {
     let header_bytes = usize::from(packet.first()? & 0x0f) * 4;
     let (icmp, payload) = packet.get(header_bytes..)?.split_at_checked(HEADER_BYTES)?;
     let is_ours = icmp[0] == ECHO_REPLY && icmp[4..6] == IDENTIFIER.to_be_bytes();
-    Some(u32::from_be_bytes(payload.get(..4)?.try_into().ok()?)).filter(|_| is_ours)
+    is_ours.then_some(u32::from_be_bytes(payload.get(..4)?.try_into().ok()?))
 }
 
 #[cfg(test)]

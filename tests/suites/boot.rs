@@ -10,9 +10,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
+use rand::{RngExt, SeedableRng};
 use vswitch_proto::api::{ContainerSummary, Port};
 use vswitch_tests::boot::runtimes::Runtimes;
 use vswitch_tests::boot::{Machine, Power, USERS_DATA};
@@ -165,7 +165,7 @@ fn run(seed: u64, cuts: u32) {
         .collect();
     machine.lab().start();
     for _ in 0..cuts {
-        let mut random = machine.random.clone();
+        let mut random = StdRng::from_rng(&mut machine.random);
         let moment = Duration::from_millis(machine.random.random_range(0..PERIOD_MS));
         let power = machine.power();
         thread::scope(|scope| {

@@ -3,7 +3,7 @@
 use std::net::UdpSocket;
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use vswitch_tests::cluster::{address, daemon};
 use vswitch_tests::ctl::assert_says;
 use vswitch_tests::endpoint::Endpoint;
@@ -83,11 +83,11 @@ fn nodes_talk_whenever_they_have_a_relay_in_common() {
         let cuts: Vec<_> = pairs().filter(|(from, to)| from != to && random.random_bool(0.2)).collect();
         let restarted = random.random_range(0..=SERVERS);
         println!("seed {seed}: cut {cuts:?} and restart {restarted}");
-        for server in 0..SERVERS {
+        for (server, lab) in cluster.labs.iter().enumerate().take(SERVERS) {
             let sources = cuts.iter().filter(|(_, to)| *to == server).map(|(from, _)| *from);
             let rule =
                 |from| format!("ip saddr {} drop; ", address(if from == SERVERS { ROUTER } else { from }));
-            filter_input(&cluster.labs[server], &sources.map(rule).collect::<String>());
+            filter_input(lab, &sources.map(rule).collect::<String>());
         }
         restart(&mut cluster.labs[restarted]);
         let is_direct = |one, other| !cuts.contains(&(one, other)) && !cuts.contains(&(other, one));

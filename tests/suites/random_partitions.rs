@@ -9,7 +9,7 @@ use std::{env, fs};
 use anyhow::ensure;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use vswitch_proto::api::Impaired;
 use vswitch_proto::command::list_destinations;
 use vswitch_tests::Lab;

@@ -107,7 +107,12 @@ const KEYS_OF_FIELDS: [(&str, &str); 10] = [
 
 /// Returns the first 64 bits of a SHA-256 hash in hexadecimal, for detecting changes.
 pub fn digest(bytes: &[u8]) -> String {
-    Sha256::digest(bytes).iter().take(8).map(|byte| format!("{byte:02x}")).collect()
+    hex(&Sha256::digest(bytes)[..8])
+}
+
+/// Formats bytes as lowercase hexadecimal digits.
+pub fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// The external values that a topology file can refer to.
@@ -267,7 +272,7 @@ impl Management {
         // With 'auto', vswitchd or the container engine chooses the subnet.
         let given = |key: &str| texts.get(key).filter(|text| text.text != "auto");
         let network = address(given("network"), "network name")?;
-        // `Ipv4Net` alone would accept leading zeros.
+        // `Prefix` explains why leading zeros are refused.
         address::<Prefix>(given("ipv4-subnet"), "IPv4 subnet, such as 172.20.20.0/24")?;
 
         let mut gateways = Vec::new();

@@ -1,11 +1,11 @@
 //! Formats times and durations as Docker does, in the user's time zone.
 
 use jiff::tz::{Offset, TimeZone};
-use jiff::{Timestamp, Zoned};
+use jiff::{Timestamp, ZonedDateTime};
 
 /// Returns the current time in this process's time zone.
-pub fn now() -> Zoned {
-    Zoned::now()
+pub fn now() -> ZonedDateTime {
+    ZonedDateTime::now()
 }
 
 /// Converts milliseconds since the Unix epoch to a timestamp. Values that are too large are clamped to the maximum timestamp.
@@ -23,7 +23,7 @@ pub fn rfc3339_ms(time: Timestamp, zone: &TimeZone) -> String {
 
 /// Formats a time as in Docker's listings: `2015-05-12 11:51:30.5 +0000 UTC`.
 pub fn as_docker(time: Timestamp, zone: &TimeZone) -> String {
-    time.to_zoned(zone.clone()).strftime("%Y-%m-%d %H:%M:%S%.f %z %Z").to_string()
+    time.to_zoned_datetime(zone.clone()).strftime("%Y-%m-%d %H:%M:%S%.f %z %Z").to_string()
 }
 
 /// Formats a duration as Docker does: `About an hour`, `3 days`.
@@ -46,7 +46,7 @@ pub fn duration(seconds: i64) -> String {
 }
 
 /// Formats the time elapsed since `time`, such as `3 minutes ago`.
-pub fn ago(time: Timestamp, now: &Zoned) -> String {
+pub fn ago(time: Timestamp, now: &ZonedDateTime) -> String {
     format!("{} ago", duration(now.timestamp().as_second() - time.as_second()))
 }
 
@@ -92,7 +92,7 @@ mod tests {
         ] {
             assert_eq!(duration(seconds), words, "{seconds}");
         }
-        let now = at_ms(1_431_431_490_000 + 180_000).to_zoned(TimeZone::UTC);
+        let now = at_ms(1_431_431_490_000 + 180_000).to_zoned_datetime(TimeZone::UTC);
         assert_eq!(ago(at_ms(1_431_431_490_999), &now), "3 minutes ago");
     }
 }

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use jiff::civil::DateTime;
 use jiff::tz::{Offset, TimeZone};
-use jiff::{SignedDuration, Timestamp, Zoned};
+use jiff::{SignedDuration, Timestamp, ZonedDateTime};
 
 /// The accepted formats of a local time. As in Docker, the smaller units can be omitted.
 const FORMS: [&str; 4] = ["%Y-%m-%d", "%Y-%m-%dT%H", "%Y-%m-%dT%H:%M", "%Y-%m-%dT%H:%M:%S%.f"];
@@ -37,20 +37,22 @@ impl FromStr for Moment {
 
 impl Moment {
     /// Returns the time in milliseconds since the Unix epoch. Earlier times give 0.
-    pub fn epoch_ms(self, now: &Zoned) -> u64 {
+    pub fn epoch_ms(self, now: &ZonedDateTime) -> u64 {
         u64::try_from(self.timestamp(now).as_millisecond()).unwrap_or(0)
     }
 
     /// Returns the time in nanoseconds since the Unix epoch, clamped to the range of `u64`.
-    pub fn epoch_ns(self, now: &Zoned) -> u64 {
+    pub fn epoch_ns(self, now: &ZonedDateTime) -> u64 {
         let time_ns = self.timestamp(now).as_nanosecond();
         u64::try_from(time_ns).unwrap_or(if time_ns < 0 { 0 } else { u64::MAX })
     }
 
-    fn timestamp(self, now: &Zoned) -> Timestamp {
+    fn timestamp(self, now: &ZonedDateTime) -> Timestamp {
         let time = match self {
             Moment::At(time) => Ok(time),
-            Moment::Local(time) => time.to_zoned(now.time_zone().clone()).map(|time| time.timestamp()),
+            Moment::Local(time) => {
+                time.to_zoned_datetime(now.time_zone().clone()).map(|time| time.timestamp())
+            }
             Moment::Ago(duration) => now.timestamp().checked_sub(duration),
         };
         time.unwrap_or(Timestamp::UNIX_EPOCH)
@@ -128,7 +130,8 @@ mod tests {
     /// Parses `text` as if the current time were 2015-05-12 12:51:30 UTC, and returns Unix seconds. `zone` is a POSIX time zone
     /// string.
     fn seconds(text: &str, zone: &str) -> Option<f64> {
-        let now = Timestamp::from_second(1_431_435_090).unwrap().to_zoned(TimeZone::posix(zone).unwrap());
+        let now =
+            Timestamp::from_second(1_431_435_090).unwrap().to_zoned_datetime(TimeZone::posix(zone).unwrap());
         text.parse::<Moment>().ok().map(|moment| moment.epoch_ms(&now) as f64 / 1000.0)
     }
 
@@ -181,7 +184,7 @@ mod tests {
 
     #[test]
     fn moments_have_nanoseconds() {
-        let now = Timestamp::from_second(1_431_435_090).unwrap().to_zoned(TimeZone::UTC);
+        let now = Timestamp::from_second(1_431_435_090).unwrap().to_zoned_datetime(TimeZone::UTC);
         let ns = |text: &str| text.parse::<Moment>().unwrap().epoch_ns(&now);
         assert_eq!(ns("1136073600.000000001"), 1_136_073_600_000_000_001);
         assert_eq!(ns("2006-01-02T15:04:05.999999999Z"), 1_136_214_245_999_999_999);

@@ -3,7 +3,7 @@
 
 use std::str::FromStr;
 
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 use vswitch_proto::api::NetworkPrune;
 
 use crate::moment::Moment;
@@ -38,7 +38,7 @@ impl FromStr for PruneFilter {
 ///
 /// # Errors
 /// When `until` is given more than once.
-pub fn assemble(filters: &[PruneFilter], now: &Zoned) -> Result<NetworkPrune, &'static str> {
+pub fn assemble(filters: &[PruneFilter], now: &ZonedDateTime) -> Result<NetworkPrune, &'static str> {
     let mut prune = NetworkPrune::default();
     for filter in filters {
         match filter {
@@ -78,7 +78,7 @@ mod tests {
     #[test]
     fn a_pruning_has_one_moment() {
         let parse = |texts: &[&str]| texts.iter().map(|t| t.parse().unwrap()).collect::<Vec<PruneFilter>>();
-        let now = Timestamp::from_second(1000).unwrap().to_zoned(TimeZone::UTC);
+        let now = Timestamp::from_second(1000).unwrap().to_zoned_datetime(TimeZone::UTC);
         let prune = assemble(&parse(&["until=10s", "label=a", "label=b", "label!=c"]), &now).unwrap();
         assert_eq!(prune.until_ms, Some(990_000));
         assert_eq!((prune.labels.len(), prune.labels_absent.len()), (2, 1));

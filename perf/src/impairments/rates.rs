@@ -116,7 +116,9 @@ impl Case<'_> {
         let packet_us = FRAME_BYTES * 8.0 / f64::from(mbit);
         median(
             &arrivals?
-                .chunks_exact(TIMING_PACKETS)
+                .as_chunks::<TIMING_PACKETS>()
+                .0
+                .iter()
                 .map(|times| spread_us(times, packet_us))
                 .collect::<Vec<f64>>(),
         )

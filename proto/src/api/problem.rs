@@ -92,7 +92,7 @@ mod tests {
         let with = Problem { kind: Some("unwritable_disk".into()), ..without.clone() };
 
         let record = b"\x00\x05\x01\x04full";
-        assert_eq!(postcard::to_allocvec(&with).unwrap(), record);
+        assert_eq!(postcard::to_vec(&with).unwrap(), record);
         assert_eq!(postcard::from_bytes::<Problem>(record).unwrap(), without);
 
         let released = r#"{"area":"devices","severity":"error","message":"full"}"#;

@@ -160,7 +160,7 @@ mod tests {
     crate::record!(After { name, port } 4 { zone } 5 { weight });
 
     fn bytes(value: &impl serde::Serialize) -> Vec<u8> {
-        postcard::to_allocvec(value).unwrap()
+        postcard::to_vec(value).unwrap()
     }
 
     #[test]

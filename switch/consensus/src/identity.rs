@@ -457,7 +457,7 @@ mod tests {
     #[test]
     fn debug_output_has_no_secrets() {
         let authority = Authority::create(ClusterId([7; 16]), NOW_MS).unwrap();
-        let secret = format!("{:?}", &authority.key().key.0);
+        let secret = format!("{:?}", authority.key().key.0);
         let identity = identity(&authority, 3);
         for text in [format!("{authority:?}"), format!("{:?}", authority.key()), format!("{identity:?}")] {
             assert!(!text.contains(secret.trim_matches(['[', ']'])), "{text}");

@@ -61,8 +61,8 @@ fn message(side: Side, channel: &Channel, statement: &impl Serialize) -> Vec<u8>
         Side::Joiner => b"vswitch joiner 1",
         Side::Cluster => b"vswitch admits 1",
     };
-    let message = [&purpose[..], channel].concat();
-    postcard::to_extend(statement, message).expect("plain data into memory can always be encoded")
+    let statement = postcard::to_vec(statement).expect("plain data into memory can always be encoded");
+    [&purpose[..], channel, &statement].concat()
 }
 
 #[cfg(test)]

@@ -276,7 +276,7 @@ fn checksum(bytes: &[u8]) -> [u8; SUM_BYTES] {
 }
 
 fn encode_header(header: &JournalHeader) -> Result<Vec<u8>> {
-    let mut content = postcard::to_allocvec(header).map_err(Error::other)?;
+    let mut content = postcard::to_vec(header).map_err(Error::other)?;
     content.resize(SECTOR - MAGIC.len() - SUM_BYTES, 0);
     Ok([&MAGIC[..], &checksum(&content), &content].concat())
 }

@@ -186,7 +186,7 @@ pub(super) struct Log {
 }
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_allocvec(&(VALUE_VERSION, value)).expect("plain data into memory can always be encoded")
+    postcard::to_vec(&(VALUE_VERSION, value)).expect("plain data into memory can always be encoded")
 }
 
 impl Log {

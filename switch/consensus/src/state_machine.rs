@@ -73,7 +73,7 @@ impl From<SnapshotError> for Unreadable {
 
 /// Encodes a command, prefixed with one byte that holds its protocol level.
 pub(super) fn encode<C: Serialize + Leveled>(command: &C) -> Vec<u8> {
-    postcard::to_allocvec(&(command.level(), command)).expect("plain data into memory can always be encoded")
+    postcard::to_vec(&(command.level(), command)).expect("plain data into memory can always be encoded")
 }
 
 /// Decodes a command of any protocol level that this build supports.

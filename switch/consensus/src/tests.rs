@@ -2,7 +2,7 @@ use std::borrow::Cow;
 use std::path::PathBuf;
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use vswitch_proto::command::{Command, CreateNetwork, NetworkKind};
 use vswitch_proto::id::{ContainerId, NetworkId, RequestId};
 
@@ -362,7 +362,7 @@ fn store_of_another_format_is_refused() {
     let hard = HardState { term: 1, vote: 0, commit: 1 };
     let checkpoint =
         Checkpoint { hard, snapshot: Some(Cow::Owned(snapshot)), base: (1, 1), entries: Cow::default() };
-    let first = postcard::to_extend(&checkpoint, vec![1]).unwrap();
+    let first = [vec![1], postcard::to_vec(&checkpoint).unwrap()].concat();
 
     forge(LATER, &[&first]);
     assert!(matches!(refused(&path), OpenError::Newer { found: LATER, .. }));
@@ -377,7 +377,7 @@ fn store_of_another_format_is_refused() {
 
     let turn = |index, payload| {
         let entries = vec![Entry { term: 1, index, payload }].into();
-        postcard::to_extend(&LogUpdate { hard: None, entries }, vec![1]).unwrap()
+        [vec![1], postcard::to_vec(&LogUpdate { hard: None, entries }).unwrap()].concat()
     };
     let command = state_machine::encode(&story(1)[0]);
     let good = turn(2, Payload::Command(command.clone()));

@@ -343,7 +343,7 @@ impl Client {
                     return self.begin(State::Rebooting(lease.address), now);
                 }
 
-                let unicast = Some(&lease).filter(|_| now < rebind_at);
+                let unicast = (now < rebind_at).then_some(&lease);
                 let pause = pause.min(if now < rebind_at { rebind_at } else { expiry } - now);
                 self.send(Request { current: Some(lease.address), unicast, ..request }, pause, now);
             }

@@ -12,8 +12,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use vswitch_proto::id::{MacAddr, PortId, Vni};
-use zerocopy::{FromBytes, FromZeros, transmute};
-use zerocopy_derive::{FromBytes, Immutable, IntoBytes};
+use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, transmute};
 
 use crate::RemoteEndpoint;
 

@@ -331,7 +331,7 @@ impl Nat {
                 Some(_) if !is_suitable => Some(Uplink::Unsuitable),
                 Some(Uplink::Ready) => Some(Uplink::Ready),
                 Some(_) => Some(Uplink::Awaited),
-                None => Some(Uplink::Awaited).filter(|_| is_suitable && is_usual),
+                None => (is_suitable && is_usual).then_some(Uplink::Awaited),
             };
             uplinks.extend(uplink.map(|uplink| (index, uplink)));
         }

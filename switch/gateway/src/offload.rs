@@ -290,7 +290,7 @@ impl KernelNat {
         if now.saturating_duration_since(self.is_tracking.0) > TRACKING_FOR {
             self.is_tracking = (now, conntrack::is_used());
         }
-        Some(&mut self.tracking).filter(|_| self.is_tracking.1)
+        self.is_tracking.1.then_some(&mut self.tracking)
     }
 
     /// Records that a host socket reached a destination that did not reply through kernel NAT. New connections to that

@@ -9,7 +9,7 @@ use netlink_packet_route::address::{
     AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressScope,
 };
 use netlink_packet_route::link::{LinkAttribute, LinkInfo, LinkLayerType, LinkMessage};
-use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteType};
+use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteNextHopAttribute, RouteType};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rtnetlink::MulticastGroup;
 use rtnetlink::packet_core::NetlinkPayload;
@@ -45,7 +45,7 @@ pub fn addresses(ns: &NetNs) -> Result<Addresses, NetlinkError> {
     let links = links(ns)?;
     visit(ns, async |handle| {
         let mut found = Addresses::default();
-        let assigned = list(handle.address().get().execute(), "addresses").await?;
+        let assigned = list(handle.address().dump().execute(), "addresses").await?;
 
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
             let routes = list_routes(&handle, family).await?;
@@ -90,7 +90,7 @@ pub fn addresses(ns: &NetNs) -> Result<Addresses, NetlinkError> {
 /// Returns the next hops of a route. A multipath route has several.
 fn next_hops(route: &RouteMessage) -> impl Iterator<Item = IpAddr> {
     let paths = attribute!(route, RouteAttribute::MultiPath).into_iter().flatten();
-    let gateways = paths.filter_map(|path| attribute!(path, RouteAttribute::Gateway).and_then(ip_in));
+    let gateways = paths.filter_map(|path| attribute!(path, RouteNextHopAttribute::Gateway).and_then(ip_in));
     gateway_of(route).into_iter().chain(gateways)
 }
 
@@ -144,7 +144,7 @@ pub fn stable_addresses(ns: &NetNs) -> Result<Vec<StableAddress>, NetlinkError> 
     visit(ns, async |handle| {
         let links = list(get_links(&handle).execute(), "interfaces").await?;
         let links: Vec<_> = links.into_iter().map(|link| (is_physical(&link), link_of(link))).collect();
-        let assigned = list(handle.address().get().execute(), "addresses").await?;
+        let assigned = list(handle.address().dump().execute(), "addresses").await?;
 
         let stable = |address: &AddressMessage| {
             let ((_, index, is_deprecated, is_secondary), ip) = rank(address, None)?;
@@ -218,7 +218,9 @@ fn changes<F: Fn(&RouteNetlinkMessage) -> bool + Send + Unpin + 'static>(
             .map_err(NetlinkError::Socket)?;
     tokio::spawn(connection);
     let mut known = HashSet::new();
-    Ok(messages.filter_map(move |(message, _)| {
+    Ok(messages.filter_map(move |received| {
+        // The connection has failed, so changes may have been lost.
+        let Ok((message, _)) = received else { return Some(()) };
         let is_change = match message.payload {
             NetlinkPayload::InnerMessage(message) => changes_way(&message, &mut known) || matters(&message),
             // Messages were lost, or could not be decoded.
@@ -275,7 +277,7 @@ fn rank(address: &AddressMessage, way_out: Option<u32>) -> Option<(Rank, IpAddr)
     let header = &address.header;
     let has = |flag, short| flags.contains(flag) || header.flags.contains(short);
     let is_unusable = has(AddressFlags::Tentative, AddressHeaderFlags::Tentative)
-        || has(AddressFlags::Dadfailed, AddressHeaderFlags::Dadfailed)
+        || has(AddressFlags::DadFailed, AddressHeaderFlags::DadFailed)
         || !matches!(header.scope, AddressScope::Universe | AddressScope::Site)
         || ip.is_loopback();
     let is_deprecated = has(AddressFlags::Deprecated, AddressHeaderFlags::Deprecated);

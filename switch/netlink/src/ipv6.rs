@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use netlink_packet_route::route::RouteType;
-use rtnetlink::{Handle, RouteMessageBuilder};
+use rtnetlink::Handle;
 use vswitch_sys::netns::NetNs;
 
-use super::{NetlinkError, collect};
+use super::{NetlinkError, look_up_route};
 
 /// Maximum total time to wait for the kernel to add the local routes of an interface's new IPv6 addresses.
 const LOCAL_ROUTE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -52,8 +52,7 @@ pub(super) async fn wait_until_local(handle: &Handle, addresses: &[IpNet]) {
 }
 
 async fn is_local(handle: &Handle, address: Ipv6Addr) -> bool {
-    let query = RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(address, 128).build();
-    let routes = collect(handle.route().get(query).execute()).await;
+    let routes = look_up_route(handle, None, address.into()).await;
     routes.is_ok_and(|routes| routes.iter().any(|route| route.header.kind == RouteType::Local))
 }
 

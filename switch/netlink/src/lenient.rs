@@ -1,8 +1,7 @@
 //! A socket wrapper that removes the attributes that `netlink-packet-route` cannot decode.
 //!
-//! rtnetlink discards a whole message if one attribute fails to decode, such as a route's `congctl` metric or an alias that is not
-//! UTF-8. A request would then wait forever, a dump would lack the entry, and a notification would be lost. A message that cannot
-//! be repaired becomes a netlink error.
+//! rtnetlink rejects a whole message if one attribute fails to decode, such as an alias that is not UTF-8. A request or a dump would
+//! then fail, and a notification would be lost. A message that cannot be repaired becomes a netlink error.
 //!
 //! It also removes the [attributes of interfaces](crate::link_attributes) that this crate does not read.
 
@@ -10,9 +9,8 @@ use std::io;
 use std::panic::catch_unwind;
 use std::task::{Context, Poll, ready};
 
-use bytes::BufMut;
 use netlink_packet_route::RouteNetlinkMessage;
-use rtnetlink::packet_core::{NLMSG_DONE, NLMSG_ERROR, NetlinkMessage};
+use rtnetlink::packet_core::{NLM_F_DUMP_INTR, NetlinkMessage};
 use rtnetlink::sys::{AsyncSocket, Socket, SocketAddr};
 use vswitch_sys::netlink::{attribute, attributes, encode};
 
@@ -23,20 +21,18 @@ const HEADER_BYTES: usize = 16;
 /// Size of `struct rtnexthop`.
 const NEXT_HOP_BYTES: usize = 8;
 const DATAGRAM_BYTES_MAX: usize = 64 << 10;
+const NLMSG_DONE: u16 = libc::NLMSG_DONE as u16;
+const NLMSG_ERROR: u16 = libc::NLMSG_ERROR as u16;
 
 pub struct Lenient<S>(S);
 
 impl<S: AsyncSocket> AsyncSocket for Lenient<S> {
-    fn new(protocol: isize) -> io::Result<Lenient<S>> {
-        S::new(protocol).map(Lenient)
+    fn from_socket(socket: Socket) -> io::Result<Lenient<S>> {
+        S::from_socket(socket).map(Lenient)
     }
 
     fn socket_ref(&self) -> &Socket {
         self.0.socket_ref()
-    }
-
-    fn socket_mut(&mut self) -> &mut Socket {
-        self.0.socket_mut()
     }
 
     fn poll_send(&self, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
@@ -52,24 +48,25 @@ impl<S: AsyncSocket> AsyncSocket for Lenient<S> {
         self.0.poll_send_to(context, bytes, to)
     }
 
-    fn poll_recv<B: BufMut>(&self, context: &mut Context<'_>, buffer: &mut B) -> Poll<io::Result<()>> {
-        self.poll_recv_from(context, buffer).map_ok(drop)
+    fn poll_recv(&self, context: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
+        self.poll_recv_from(context, buffer).map_ok(|(length, _)| length)
     }
 
-    fn poll_recv_from<B: BufMut>(
+    fn poll_recv_from(
         &self,
         context: &mut Context<'_>,
-        buffer: &mut B,
-    ) -> Poll<io::Result<SocketAddr>> {
+        buffer: &mut [u8],
+    ) -> Poll<io::Result<(usize, SocketAddr)>> {
         let (datagram, from) = ready!(self.poll_recv_from_full(context))?;
-        buffer.put_slice(&datagram);
-        Poll::Ready(Ok(from))
+        let length = datagram.len().min(buffer.len());
+        buffer[..length].copy_from_slice(&datagram[..length]);
+        Poll::Ready(Ok((length, from)))
     }
 
     fn poll_recv_from_full(&self, context: &mut Context<'_>) -> Poll<io::Result<(Vec<u8>, SocketAddr)>> {
-        let mut datagram = Vec::with_capacity(DATAGRAM_BYTES_MAX);
-        let from = ready!(self.0.poll_recv_from(context, &mut datagram))?;
-        Poll::Ready(Ok((repair_datagram(&datagram), from)))
+        let mut datagram = vec![0; DATAGRAM_BYTES_MAX];
+        let (length, from) = ready!(self.0.poll_recv_from(context, &mut datagram))?;
+        Poll::Ready(Ok((repair_datagram(&datagram[..length]), from)))
     }
 }
 
@@ -173,9 +170,13 @@ fn decodes(message: &[u8]) -> bool {
 }
 
 /// Builds a message with the flags, sequence number and port of `header`.
+///
+/// It omits the flag that says that entries have changed during a dump. rtnetlink would fail the dump, and on a host that keeps starting
+/// containers, every repetition could fail too.
 fn message(header: &[u8], kind: u16, body: &[u8]) -> Vec<u8> {
-    [&((HEADER_BYTES + body.len()) as u32).to_ne_bytes()[..], &kind.to_ne_bytes(), &header[6..], body]
-        .concat()
+    let length = (HEADER_BYTES + body.len()) as u32;
+    let flags = u16::from_ne_bytes([header[6], header[7]]) & !NLM_F_DUMP_INTR;
+    [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), &flags.to_ne_bytes(), &header[8..], body].concat()
 }
 
 fn error(header: &[u8], code: i32) -> Vec<u8> {
@@ -202,6 +203,14 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn a_change_during_a_dump_does_not_fail_it() {
+        let mut reply = message(&HEADER, libc::RTM_NEWROUTE, &[0; 12]);
+        let unchanged = reply.clone();
+        reply[6..8].copy_from_slice(&(0x0707 | NLM_F_DUMP_INTR).to_ne_bytes());
+        assert_eq!(repair_datagram(&reply), unchanged);
     }
 
     #[test]

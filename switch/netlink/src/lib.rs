@@ -20,22 +20,19 @@ use netlink_packet_route::AddressFamily;
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage};
 use netlink_packet_route::link::{
-    InfoData, InfoKind, LinkAttribute, LinkExtentMask, LinkFlags, LinkInfo, LinkLayerType, LinkMessage,
+    InfoData, InfoKind, InfoTun, LinkAttribute, LinkExtMask, LinkFlags, LinkInfo, LinkLayerType, LinkMessage,
 };
 use netlink_packet_route::route::{
     RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
 use netlink_packet_route::tc::{TcAttribute, TcHandle, TcMessage};
-use rtnetlink::packet_core::{
-    DefaultNla, NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload, Nla,
-};
+use rtnetlink::packet_core::{NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
 use rtnetlink::{Handle, LinkGetRequest, LinkMessageBuilder, LinkUnspec, RouteMessageBuilder};
 use tokio_stream::{Stream, StreamExt};
 use vswitch_proto::id::MacAddr;
 use vswitch_sys::netns::NetNs;
 
 use lenient::Lenient;
-use link_attributes::GRO_MAX_SIZE;
 use request_socket::RequestSocket;
 
 /// Returns a reference to the value of a netlink message's first attribute of the given variant.
@@ -202,7 +199,7 @@ pub fn configure(ns: &NetNs, name: &str, config: &LinkConfig) -> Result<(), Netl
         if !link.up && !config.addresses.is_empty() {
             ipv6::set_up(name, config.addresses.iter().any(|address| matches!(address, IpNet::V6(_))));
         }
-        set_link(&handle, &link, config, LinkUnspec::new_with_index(link.index).up()).await?;
+        set_link(&handle, &link, config, LinkUnspec::new_with_ifindex(link.index).up()).await?;
 
         let mut ipv6 = true;
         for &address in &config.addresses {
@@ -229,7 +226,7 @@ pub fn configure(ns: &NetNs, name: &str, config: &LinkConfig) -> Result<(), Netl
 pub fn prepare(ns: &NetNs, name: &str, config: &LinkConfig) -> Result<(), NetlinkError> {
     visit(ns, async |handle| {
         let link = existing(&handle, name).await?;
-        set_link(&handle, &link, config, LinkUnspec::new_with_index(link.index)).await
+        set_link(&handle, &link, config, LinkUnspec::new_with_ifindex(link.index)).await
     })
 }
 
@@ -237,7 +234,7 @@ pub fn prepare(ns: &NetNs, name: &str, config: &LinkConfig) -> Result<(), Netlin
 pub fn sign(ns: &NetNs, name: &str, owner: &str) -> Result<(), NetlinkError> {
     visit(ns, async |handle| {
         let alias = LinkAttribute::IfAlias(format!("{ALIAS} {owner}"));
-        let signed = LinkUnspec::new_with_name(name).append_extra_attribute(alias).build();
+        let signed = LinkUnspec::new_with_name(name).append_attribute(alias).build();
         handle.link().set(signed).execute().await.map_err(request(|| format!("setting the alias of {name}")))
     })
 }
@@ -246,7 +243,7 @@ pub fn sign(ns: &NetNs, name: &str, owner: &str) -> Result<(), NetlinkError> {
 /// recognized by its handle, which the default qdisc lacks. The kernel drops packets that the interface sends during the change.
 pub fn take_qdisc(ns: &NetNs, link: &Link) -> Result<(), NetlinkError> {
     visit(ns, async |handle| {
-        let found = list(handle.qdisc().get().index(link.index as i32).execute(), "qdiscs").await?;
+        let found = list(handle.qdisc().dump().execute(), "qdiscs").await?;
         let is_taken = |message: &TcMessage| {
             let mut kinds = message.attributes.iter();
             kinds.any(|attribute| matches!(attribute, TcAttribute::Kind(kind) if kind == NOQUEUE))
@@ -265,7 +262,7 @@ pub fn take_qdisc(ns: &NetNs, link: &Link) -> Result<(), NetlinkError> {
 
         let length = LinkAttribute::TxQueueLen(TX_QUEUE_FRAMES);
         let set =
-            handle.link().set(LinkUnspec::new_with_index(link.index).append_extra_attribute(length).build());
+            handle.link().set(LinkUnspec::new_with_ifindex(link.index).append_attribute(length).build());
         set.execute().await.map_err(request(|| format!("setting the queue length of {}", link.name)))
     })
 }
@@ -297,7 +294,7 @@ pub fn link_at(ns: &NetNs, index: u32) -> Result<Option<Link>, NetlinkError> {
 pub fn delete_link(ns: &NetNs, name: &str) -> Result<bool, NetlinkError> {
     visit(ns, async |handle| {
         let Some(link) = find(&handle, name).await? else { return Ok(false) };
-        unless_gone(handle.link().del(link.index).execute().await)
+        unless_gone(handle.link().del_ifindex(link.index).execute().await)
             .map_err(request(|| format!("removing {name}")))
     })
 }
@@ -349,9 +346,12 @@ pub fn set_default_routes(ns: &NetNs, routes: &[(String, IpAddr)]) -> Result<(),
 /// Returns the MTU of the interface that has this address, or `None` if no interface has it.
 pub fn mtu_at(ns: &NetNs, address: IpAddr) -> Result<Option<u32>, NetlinkError> {
     visit(ns, async |handle| {
-        let found = collect(handle.address().get().set_address_filter(address).execute()).await;
-        let found = found.map_err(request(|| format!("looking up {address}")))?;
-        let Some(index) = found.first().map(|message| message.header.index) else { return Ok(None) };
+        let assigned = list(handle.address().dump().execute(), "addresses").await?;
+        let has_address =
+            |message: &&AddressMessage| address_of(message).is_some_and(|own| own.addr() == address);
+        let Some(index) = assigned.iter().find(has_address).map(|message| message.header.index) else {
+            return Ok(None);
+        };
         Ok(find_at(&handle, index).await?.map(|link| link.mtu))
     })
 }
@@ -417,7 +417,7 @@ fn connect<T>(conversation: impl AsyncFnOnce(Handle) -> Result<T, NetlinkError>)
 
 /// Builds a request that lists interfaces without their statistics, which are slower to read than all other attributes together.
 fn get_links(handle: &Handle) -> LinkGetRequest {
-    handle.link().get().set_filter_mask(AddressFamily::Unspec, vec![LinkExtentMask::SkipStats])
+    handle.link().dump().set_filter_mask(AddressFamily::Unspec, LinkExtMask::SkipStats)
 }
 
 async fn list_links(handle: &Handle) -> Result<Vec<Link>, NetlinkError> {
@@ -426,24 +426,44 @@ async fn list_links(handle: &Handle) -> Result<Vec<Link>, NetlinkError> {
 
 /// Looks up an interface by name. Returns `None` if it does not exist.
 async fn find(handle: &Handle, name: &str) -> Result<Option<Link>, NetlinkError> {
-    first_link(get_links(handle).match_name(name.into()))
-        .await
-        .map_err(request(|| format!("looking up {name}")))
+    let found = ask_link(handle, LinkUnspec::new_with_name(name)).await;
+    Ok(found.map_err(request(|| format!("looking up {name}")))?.map(link_of))
 }
 
-/// Looks up an interface by index. Returns `None` if it does not exist.
 async fn find_at(handle: &Handle, index: u32) -> Result<Option<Link>, NetlinkError> {
-    first_link(get_links(handle).match_index(index)).await.map_err(request(|| "querying an interface".into()))
+    let found = ask_link(handle, LinkUnspec::new_with_ifindex(index)).await;
+    Ok(found.map_err(request(|| "querying an interface".into()))?.map(link_of))
 }
 
-async fn first_link(query: LinkGetRequest) -> Result<Option<Link>, rtnetlink::Error> {
-    match collect(query.execute()).await {
-        Err(e) if errno(&e) == Some(libc::ENODEV) => Ok(None),
-        found => Ok(found?.into_iter().next().map(link_of)),
+/// Looks up one interface, without its statistics. Unlike rtnetlink's lookup, this also finds an interface by an alternative name.
+async fn ask_link(
+    handle: &Handle,
+    query: LinkMessageBuilder<LinkUnspec>,
+) -> Result<Option<LinkMessage>, rtnetlink::Error> {
+    let query = query.append_attribute(LinkAttribute::ExtMask(LinkExtMask::SkipStats));
+    match ask(handle, RouteNetlinkMessage::GetLink(query.build())).await {
+        Ok(Some(RouteNetlinkMessage::NewLink(link))) => Ok(Some(link)),
+        Err(error) if errno(&error) != Some(libc::ENODEV) => Err(error),
+        _ => Ok(None),
     }
 }
 
-/// Looks up an interface that must exist.
+/// Sends a request that has a single answer.
+async fn ask(
+    handle: &Handle,
+    question: RouteNetlinkMessage,
+) -> Result<Option<RouteNetlinkMessage>, rtnetlink::Error> {
+    let mut asked = NetlinkMessage::from(question);
+    asked.header.flags = NLM_F_REQUEST;
+
+    let mut answers = std::pin::pin!(handle.request(asked)?);
+    match answers.next().await.transpose()?.map(|answer| answer.payload) {
+        Some(NetlinkPayload::InnerMessage(answer)) => Ok(Some(answer)),
+        Some(NetlinkPayload::Error(error)) => Err(rtnetlink::Error::NetlinkError(error)),
+        _ => Ok(None),
+    }
+}
+
 async fn existing(handle: &Handle, name: &str) -> Result<Link, NetlinkError> {
     find(handle, name).await?.ok_or_else(|| NetlinkError::NoLink(name.into()))
 }
@@ -470,13 +490,13 @@ async fn set_link(
         message = message.mtu(config.mtu);
     }
     if link.tx_queue_frames != config.tx_queue_frames {
-        message = message.append_extra_attribute(LinkAttribute::TxQueueLen(config.tx_queue_frames));
+        message = message.append_attribute(LinkAttribute::TxQueueLen(config.tx_queue_frames));
     }
     if !link.is_ours {
-        message = message.append_extra_attribute(LinkAttribute::IfAlias(ALIAS.into()));
+        message = message.append_attribute(LinkAttribute::IfAlias(ALIAS.into()));
     }
     if link.gso_bytes != config.gso_bytes && config.gso_bytes <= GSO_BYTES {
-        message = message.append_extra_attribute(LinkAttribute::GsoMaxSize(config.gso_bytes));
+        message = message.append_attribute(LinkAttribute::GsoMaxSize(config.gso_bytes));
     }
 
     let set = handle.link().set(message.build()).execute().await;
@@ -490,14 +510,9 @@ async fn set_link(
 
 /// Enables BIG TCP (frames larger than 64 KiB). If this fails, the interface still works with normal frame sizes.
 async fn set_big_frames(handle: &Handle, index: u32, name: &str, bytes: u32) {
-    /// IFLA_GSO_IPV4_MAX_SIZE, since Linux 6.3.
-    const IPV4_MAX_SIZE: u16 = 63;
-    let message = LinkUnspec::new_with_index(index)
-        .append_extra_attribute(LinkAttribute::GsoMaxSize(bytes))
-        .append_extra_attribute(LinkAttribute::Other(DefaultNla::new(
-            IPV4_MAX_SIZE,
-            bytes.to_ne_bytes().into(),
-        )));
+    let message = LinkUnspec::new_with_ifindex(index)
+        .append_attribute(LinkAttribute::GsoMaxSize(bytes))
+        .append_attribute(LinkAttribute::GsoIpv4MaxSize(bytes));
     if let Err(error) = handle.link().set(message.build()).execute().await {
         tracing::warn!(interface = name, %error, "cannot enable BIG TCP on this interface; frames are limited to 64 KiB");
     }
@@ -509,31 +524,17 @@ async fn without_qdisc(handle: &Handle, link: &Link) -> Result<(), rtnetlink::Er
     let mut message = TcMessage::with_index(link.index as i32);
     message.header.parent = TcHandle::ROOT;
     message.attributes.push(TcAttribute::Kind(NOQUEUE.into()));
-
-    let mut request = NetlinkMessage::from(RouteNetlinkMessage::NewQueueDiscipline(message));
-    request.header.flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE;
-
-    let mut answers = handle.clone().request(request)?;
-    while let Some(answer) = answers.next().await {
-        match answer.payload {
-            NetlinkPayload::Error(failed) if failed.code.is_some() => {
-                return Err(rtnetlink::Error::NetlinkError(failed));
-            }
-            _ => {}
-        }
-    }
-
-    Ok(())
+    handle.qdisc().replace(message).execute().await
 }
 
 /// Adds an address without duplicate address detection (RFC 4862 section 5.4). vswitch allocated the address, so it is unique,
 /// and it must be usable immediately.
 async fn add_address(handle: &Handle, link: &Link, address: IpNet) -> Result<(), rtnetlink::Error> {
-    let mut add = handle.address().add(link.index, address.addr(), address.prefix_len()).replace();
+    let mut add = handle.address().replace_ip(link.index, address.addr(), address.prefix_len());
     if matches!(address, IpNet::V6(_)) {
         let message = add.message_mut();
-        message.header.flags |= AddressHeaderFlags::Nodad;
-        message.attributes.push(AddressAttribute::Flags(AddressFlags::Nodad));
+        message.header.flags |= AddressHeaderFlags::NoDad;
+        message.attributes.push(AddressAttribute::Flags(AddressFlags::NoDad));
     }
     add.execute().await
 }
@@ -564,20 +565,29 @@ fn default_metric(found: &[RouteMessage], is_ipv6: bool, usual: u32) -> u32 {
 
 /// Adds or replaces a route through an interface. A next hop of another IP version than the destination is ignored.
 async fn replace_route(handle: &Handle, link: &Link, route: &Route) -> Result<(), rtnetlink::Error> {
-    let mut message = route_to(route.destination).output_interface(link.index).protocol(ROUTE_ORIGIN).build();
+    let message = RouteMessageBuilder::<IpAddr>::new_static()
+        .destination_prefix(route.destination.addr(), route.destination.prefix_len());
+    let mut message = message.output_interface(link.index).protocol(ROUTE_ORIGIN).build();
     let next_hop = route.next_hop.filter(|hop| hop.is_ipv6() == route.destination.addr().is_ipv6());
     if next_hop.is_none() {
         message.header.scope = RouteScope::Link;
     }
     message.attributes.extend(next_hop.map(|hop| RouteAttribute::Gateway(hop.into())));
     message.attributes.extend(route.metric.map(RouteAttribute::Priority));
-    handle.route().add(message).replace().execute().await
+    handle.route().replace(message).execute().await
 }
 
-fn route_to(destination: IpNet) -> RouteMessageBuilder<IpAddr> {
-    let route =
-        RouteMessageBuilder::<IpAddr>::new().destination_prefix(destination.addr(), destination.prefix_len());
-    route.expect("the length of a prefix fits its address")
+/// Looks up the route that a packet to `to` would take, as `ip route get` does.
+async fn look_up_route(
+    handle: &Handle,
+    from: Option<IpAddr>,
+    to: IpAddr,
+) -> Result<Vec<RouteMessage>, rtnetlink::Error> {
+    let mut query = RouteMessageBuilder::<IpAddr>::new().destination_prefix(to, IpNet::from(to).prefix_len());
+    if let Some(from) = from {
+        query = query.source_prefix(from, IpNet::from(from).prefix_len());
+    }
+    collect(handle.route().lookup(query.build())?.execute()).await
 }
 
 fn link_of(message: LinkMessage) -> Link {
@@ -608,11 +618,7 @@ fn link_of(message: LinkMessage) -> Link {
             LinkAttribute::Mtu(mtu) => link.mtu = mtu,
             LinkAttribute::TxQueueLen(frames) => link.tx_queue_frames = frames,
             LinkAttribute::GsoMaxSize(bytes) => link.gso_bytes = bytes,
-            LinkAttribute::Other(other) if (other.kind(), other.value_len()) == (GRO_MAX_SIZE, 4) => {
-                let mut bytes = [0; 4];
-                other.emit_value(&mut bytes);
-                link.gro_bytes = u32::from_ne_bytes(bytes);
-            }
+            LinkAttribute::GroMaxSize(bytes) => link.gro_bytes = bytes,
             LinkAttribute::LinkInfo(info) => {
                 link.is_tap = ethernet && info.contains(&LinkInfo::Kind(InfoKind::Tun));
                 link.attached_queues = attached_queues(&info);
@@ -630,24 +636,19 @@ fn link_of(message: LinkMessage) -> Link {
 }
 
 fn attached_queues(info: &[LinkInfo]) -> Option<u32> {
-    /// IFLA_TUN_NUM_QUEUES and IFLA_TUN_NUM_DISABLED_QUEUES, which only multi-queue devices have.
-    const COUNTS: [u16; 2] = [8, 9];
     let attributes = info.iter().find_map(|info| match info {
         LinkInfo::Data(InfoData::Tun(attributes)) => Some(attributes),
         _ => None,
     })?;
-    let counts = attributes.iter().filter(|count| COUNTS.contains(&count.kind()) && count.value_len() == 4);
-    counts.fold(None, |sum, count| {
-        let mut bytes = [0; 4];
-        count.emit_value(&mut bytes);
-        Some(sum.unwrap_or(0) + u32::from_ne_bytes(bytes))
-    })
+    let counts = attributes.iter().filter_map(|attribute| match attribute {
+        InfoTun::NumQueues(count) | InfoTun::NumDisabledQueues(count) => Some(*count),
+        _ => None,
+    });
+    counts.reduce(|sum, count| sum + count)
 }
 
 async fn list_routes(handle: &Handle, family: AddressFamily) -> Result<Vec<RouteMessage>, NetlinkError> {
-    let mut query = RouteMessage::default();
-    query.header.address_family = family;
-    match collect(handle.route().get(query).execute()).await {
+    match collect(handle.route().dump().match_family(family).execute()).await {
         Err(e) if family == AddressFamily::Inet6 && is_ipv6_off(&e) => Ok(Vec::new()),
         found => found.map_err(request(|| "listing routes".into())),
     }
@@ -752,7 +753,7 @@ fn unless_gone(done: Result<(), rtnetlink::Error>) -> Result<bool, rtnetlink::Er
 
 fn errno(error: &rtnetlink::Error) -> Option<i32> {
     match error {
-        rtnetlink::Error::NetlinkError(message) => Some(message.raw_code().abs()),
+        rtnetlink::Error::NetlinkError(message) => Some(message.code.abs()),
         _ => None,
     }
 }

@@ -1,15 +1,12 @@
 //! Selects the attributes of an interface that this crate reads.
 //!
 //! The kernel describes an interface with about forty attributes, some of which contain hundreds of values. Decoding them takes
-//! longer than the request itself, partly because `netlink-packet-route` formats an error message even for valid attributes.
+//! longer than the request itself.
 
 use vswitch_sys::netlink::{attributes, encode};
 
 /// Size of `struct ifinfomsg`, which precedes the attributes.
 pub const LINK_HEADER_BYTES: usize = 16;
-
-/// An attribute since Linux 5.19, for which `LinkAttribute` has no variant.
-pub const GRO_MAX_SIZE: u16 = libc::IFLA_GRO_MAX_SIZE;
 
 /// The attributes that this crate reads, each with the name of its `LinkAttribute` variant. All others are discarded.
 const READ: [(u16, &str); 12] = [
@@ -24,7 +21,7 @@ const READ: [(u16, &str); 12] = [
     (libc::IFLA_STATS64, "Stats64"),
     (libc::IFLA_LINK_NETNSID, "LinkNetNsId"),
     (libc::IFLA_GSO_MAX_SIZE, "GsoMaxSize"),
-    (GRO_MAX_SIZE, "Other"),
+    (libc::IFLA_GRO_MAX_SIZE, "GroMaxSize"),
 ];
 
 /// Returns the body of a link message without the attributes that this crate does not read.
@@ -44,7 +41,7 @@ pub fn without_unread(body: &[u8]) -> Vec<u8> {
 mod tests {
     use std::fs;
 
-    use netlink_packet_route::link::{LinkMessage, LinkMessageBuffer};
+    use netlink_packet_route::link::LinkMessage;
     use rtnetlink::packet_core::Parseable;
 
     use super::*;
@@ -54,7 +51,7 @@ mod tests {
         let mut variants = Vec::new();
         for (at, prefix) in source.match_indices("LinkAttribute::") {
             let before = source[..at].trim_end();
-            if ["append_extra_attribute(", ".push("].iter().any(|call| before.ends_with(call)) {
+            if ["append_attribute(", ".push("].iter().any(|call| before.ends_with(call)) {
                 continue;
             }
             variants.extend(source[at + prefix.len()..].split(|c: char| !c.is_alphanumeric()).next());
@@ -71,10 +68,6 @@ mod tests {
                 read.extend(variants_read(&fs::read_to_string(path).unwrap()).into_iter().map(String::from));
             }
         }
-
-        // An attribute without a variant of its own is identified by its number, so each use needs its own entry.
-        let unnamed = read.iter().filter(|variant| *variant == "Other").count();
-        assert_eq!(unnamed, READ.iter().filter(|(_, variant)| *variant == "Other").count());
 
         read.sort_unstable();
         read.dedup();
@@ -95,7 +88,7 @@ mod tests {
                 [vec![0; LINK_HEADER_BYTES], encode(libc::IFLA_GROUP, &[0; 4]), encode(number, &value)];
 
             let kept = without_unread(&body.concat());
-            let decoded = LinkMessage::parse(&LinkMessageBuffer::new(&kept)).unwrap();
+            let decoded = LinkMessage::parse(&kept[..]).unwrap();
 
             let [attribute] = &decoded.attributes[..] else { panic!("{decoded:?}") };
             assert!(format!("{attribute:?}").starts_with(&format!("{variant}(")), "{attribute:?}");

@@ -15,8 +15,8 @@ use vswitch_sys::netns::NetNs;
 pub fn move_link(from: &NetNs, name: &str, to: &NetNs, new_name: &str) -> Result<(), NetlinkError> {
     visit(from, async |handle| {
         let link = existing(&handle, name).await?;
-        let moved = LinkUnspec::new_with_index(link.index)
-            .name(new_name.into())
+        let moved = LinkUnspec::new_with_ifindex(link.index)
+            .name(new_name)
             .setns_by_fd(to.as_fd().as_raw_fd())
             .build();
         let moved = handle.link().set(moved).execute().await;
@@ -37,8 +37,8 @@ pub fn return_link(
     move_link(from, name, to, old_name)?;
     visit(to, async |handle| {
         let link = existing(&handle, old_name).await?;
-        let mut message = LinkUnspec::new_with_index(link.index)
-            .append_extra_attribute(LinkAttribute::IfAlias(String::new()));
+        let mut message =
+            LinkUnspec::new_with_ifindex(link.index).append_attribute(LinkAttribute::IfAlias(String::new()));
         if old_mac != MacAddr::ZERO && link.mac != Some(old_mac) {
             message = message.address(old_mac.0.to_vec());
         }

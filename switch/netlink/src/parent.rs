@@ -12,7 +12,7 @@ use rtnetlink::LinkUnspec;
 use vswitch_sys::netns::NetNs;
 
 use super::{
-    Link, NetlinkError, address_of, collect, errno, gateway_of, get_links, interface_of, link_of, list,
+    Link, NetlinkError, address_of, ask_link, gateway_of, get_links, interface_of, link_of, list,
     list_routes, request, unless_gone, visit,
 };
 
@@ -34,18 +34,14 @@ pub struct Parent {
 /// Looks up an interface by name. Returns `None` if it does not exist.
 pub fn parent(ns: &NetNs, name: &str) -> Result<Option<Parent>, NetlinkError> {
     visit(ns, async |handle| {
-        let found = match collect(get_links(&handle).match_name(name.into()).execute()).await {
-            Err(error) if errno(&error) == Some(libc::ENODEV) => Vec::new(),
-            found => found.map_err(request(|| format!("looking up {name}")))?,
-        };
-        let Some(message) = found.into_iter().next() else { return Ok(None) };
+        let found = ask_link(&handle, LinkUnspec::new_with_name(name)).await;
+        let Some(message) = found.map_err(request(|| format!("looking up {name}")))? else { return Ok(None) };
 
         let index = message.header.index;
         let flags = message.header.flags;
         let master = attribute!(message, LinkAttribute::Controller).copied();
 
-        let assigned =
-            list(handle.address().get().set_link_index_filter(index).execute(), "addresses").await?;
+        let assigned = list(handle.address().dump().match_ifindex(index).execute(), "addresses").await?;
         let addresses = assigned.iter().filter(|address| address.header.scope != AddressScope::Link);
         let routes = list_routes(&handle, AddressFamily::Inet).await?;
         let defaults = routes.iter().filter(|route| route.header.destination_prefix_length == 0);
@@ -80,7 +76,7 @@ pub fn vlan_name(ns: &NetNs, parent: u32, vlan: u16) -> Result<Option<String>, N
 pub fn set_promiscuous(ns: &NetNs, index: u32, is_on: bool) -> Result<(), NetlinkError> {
     visit(ns, async |handle| {
         let set =
-            handle.link().set(LinkUnspec::new_with_index(index).promiscuous(is_on).build()).execute().await;
+            handle.link().set(LinkUnspec::new_with_ifindex(index).promiscuous(is_on).build()).execute().await;
         unless_gone(set).map(drop).map_err(request(|| "setting the promiscuous mode of an interface".into()))
     })
 }

@@ -32,9 +32,9 @@ pub struct Present {
 pub fn present(ns: &NetNs) -> Result<Vec<Present>, NetlinkError> {
     visit(ns, async |handle| {
         let links = list_links(&handle).await?;
-        let assigned = list(handle.address().get().execute(), "addresses").await?;
+        let assigned = list(handle.address().dump().execute(), "addresses").await?;
         let routes = list_all_routes(&handle).await?;
-        let neighbors = list(handle.neighbours().get().execute(), "neighbors").await?;
+        let neighbors = list(handle.neighbour().dump().execute(), "neighbors").await?;
 
         let neighbors_on = |index| neighbors.iter().filter(move |known| known.header.ifindex == index);
         let of = |link: Link| Present {

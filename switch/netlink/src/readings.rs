@@ -20,7 +20,7 @@ pub struct LinkReading {
 /// Reads the status of all TAP and veth interfaces in a namespace.
 pub fn link_readings(ns: &NetNs) -> Result<Vec<LinkReading>, NetlinkError> {
     visit(ns, async |handle| {
-        let links = list(handle.link().get().execute(), "interfaces").await?;
+        let links = list(handle.link().dump().execute(), "interfaces").await?;
         Ok(links.into_iter().filter_map(reading).collect())
     })
 }
@@ -28,7 +28,7 @@ pub fn link_readings(ns: &NetNs) -> Result<Vec<LinkReading>, NetlinkError> {
 /// Returns the number of frames that an interface has dropped because its transmit queue was full.
 pub fn lost_frames(ns: &NetNs, name: &str) -> Result<u64, NetlinkError> {
     visit(ns, async |handle| {
-        let links = list(handle.link().get().match_name(name.into()).execute(), "interfaces").await?;
+        let links = list(handle.link().dump().match_name(name).execute(), "interfaces").await?;
         Ok(links
             .iter()
             .find_map(|link| attribute!(link, LinkAttribute::Stats64))

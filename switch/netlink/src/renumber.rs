@@ -73,7 +73,7 @@ async fn replace_ipv4(
 
 /// Lists an interface's addresses, each with the message that deletes it.
 async fn assigned(handle: &Handle, link: &Link) -> Result<Vec<(IpNet, AddressMessage)>, NetlinkError> {
-    let found = list(handle.address().get().set_link_index_filter(link.index).execute(), "addresses").await?;
+    let found = list(handle.address().dump().match_ifindex(link.index).execute(), "addresses").await?;
     Ok(found.into_iter().filter_map(|message| Some((address_of(&message)?, message))).collect())
 }
 

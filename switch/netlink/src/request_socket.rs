@@ -6,7 +6,6 @@
 use std::io;
 use std::task::{Context, Poll};
 
-use bytes::BufMut;
 use rtnetlink::sys::{AsyncSocket, Socket, SocketAddr};
 
 pub struct RequestSocket(Socket);
@@ -19,18 +18,13 @@ fn pending_if_empty<T>(received: io::Result<T>) -> Poll<io::Result<T>> {
 }
 
 impl AsyncSocket for RequestSocket {
-    fn new(protocol: isize) -> io::Result<RequestSocket> {
-        let socket = Socket::new(protocol)?;
-        socket.set_non_blocking(true)?;
+    fn from_socket(socket: Socket) -> io::Result<RequestSocket> {
+        socket.set_nonblocking(true)?;
         Ok(RequestSocket(socket))
     }
 
     fn socket_ref(&self) -> &Socket {
         &self.0
-    }
-
-    fn socket_mut(&mut self) -> &mut Socket {
-        &mut self.0
     }
 
     fn poll_send(&self, context: &mut Context<'_>, request: &[u8]) -> Poll<io::Result<usize>> {
@@ -48,12 +42,16 @@ impl AsyncSocket for RequestSocket {
         Poll::Ready(self.0.send_to(request, to, 0))
     }
 
-    fn poll_recv<B: BufMut>(&self, context: &mut Context<'_>, buffer: &mut B) -> Poll<io::Result<()>> {
-        self.poll_recv_from(context, buffer).map_ok(drop)
+    fn poll_recv(&self, context: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
+        self.poll_recv_from(context, buffer).map_ok(|(length, _)| length)
     }
 
-    fn poll_recv_from<B: BufMut>(&self, _: &mut Context<'_>, buffer: &mut B) -> Poll<io::Result<SocketAddr>> {
-        pending_if_empty(self.0.recv_from(buffer, 0).map(|(_, from)| from))
+    fn poll_recv_from(
+        &self,
+        _: &mut Context<'_>,
+        buffer: &mut [u8],
+    ) -> Poll<io::Result<(usize, SocketAddr)>> {
+        pending_if_empty(self.0.recv_from(buffer, 0))
     }
 
     fn poll_recv_from_full(&self, _: &mut Context<'_>) -> Poll<io::Result<(Vec<u8>, SocketAddr)>> {

@@ -2,7 +2,6 @@
 
 use std::net::IpAddr;
 
-use ipnet::IpNet;
 use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
 };
@@ -10,8 +9,7 @@ use netlink_packet_route::route::{RouteAttribute, RouteMetric, RouteType};
 use vswitch_proto::id::MacAddr;
 
 use super::{
-    Link, NetlinkError, collect, errno, find_at, gateway_of, interface_of, ip_in, list, request, route_to,
-    visit,
+    Link, NetlinkError, errno, find_at, gateway_of, interface_of, ip_in, list, look_up_route, request, visit,
 };
 use vswitch_sys::netns::NetNs;
 
@@ -30,7 +28,7 @@ pub struct ResolvedRoute {
 /// Queries the kernel for the route to an address. Returns `None` if there is no route.
 pub fn resolve_route(ns: &NetNs, to: IpAddr) -> Result<Option<ResolvedRoute>, NetlinkError> {
     visit(ns, async |handle| {
-        let routes = match collect(handle.route().get(route_to(to.into()).build()).execute()).await {
+        let routes = match look_up_route(&handle, None, to).await {
             Err(e) if is_unreachable(errno(&e)) => return Ok(None),
             found => found.map_err(request(|| format!("looking up the route to {to}")))?,
         };
@@ -41,7 +39,7 @@ pub fn resolve_route(ns: &NetNs, to: IpAddr) -> Result<Option<ResolvedRoute>, Ne
         let source = attribute!(route, RouteAttribute::PrefSource).and_then(ip_in);
         let Some(link) = find_at(&handle, index).await? else { return Ok(None) };
 
-        let neighbors = list(handle.neighbours().get().execute(), "neighbors").await?;
+        let neighbors = list(handle.neighbour().dump().execute(), "neighbors").await?;
         let neighbor = neighbors.iter().filter(|known| known.header.ifindex == index);
         let neighbor = neighbor.filter_map(known).find(|(ip, _)| *ip == next_hop).map(|(_, mac)| mac);
 
@@ -64,11 +62,10 @@ pub fn route_mtu(ns: &NetNs, from: IpAddr, to: &[IpAddr]) -> Result<Option<Route
     visit(ns, async |handle| {
         let mut mtus = Vec::new();
         for &to in to {
-            let Ok(query) = route_to(to.into()).source_prefix(from, IpNet::from(from).prefix_len()) else {
+            if from.is_ipv4() != to.is_ipv4() {
                 continue;
-            };
-
-            let routes = match collect(handle.route().get(query.build()).execute()).await {
+            }
+            let routes = match look_up_route(&handle, Some(from), to).await {
                 Err(e) if is_unreachable(errno(&e)) => continue,
                 found => found.map_err(request(|| format!("looking up the route to {to}")))?,
             };
@@ -106,7 +103,7 @@ fn is_unreachable(errno: Option<i32>) -> bool {
 
 /// Returns the IP and MAC address of a neighbor entry, if it is resolved.
 pub(super) fn known(message: &NeighbourMessage) -> Option<(IpAddr, MacAddr)> {
-    if matches!(message.header.state, NeighbourState::Failed | NeighbourState::Incomplete) {
+    if message.header.state.intersects(NeighbourState::Failed | NeighbourState::Incomplete) {
         return None;
     }
     let ip = match attribute!(message, NeighbourAttribute::Destination)? {
@@ -114,6 +111,6 @@ pub(super) fn known(message: &NeighbourMessage) -> Option<(IpAddr, MacAddr)> {
         NeighbourAddress::Inet6(ip) => IpAddr::V6(*ip),
         _ => return None,
     };
-    let mac = attribute!(message, NeighbourAttribute::LinkLocalAddress)?;
+    let mac = attribute!(message, NeighbourAttribute::LinkLayerAddress)?;
     Some((ip, MacAddr(mac.as_slice().try_into().ok()?)))
 }

@@ -6,7 +6,6 @@ use netlink_packet_route::AddressFamily;
 use netlink_packet_route::route::{
     RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteProtocol, RouteType,
 };
-use rtnetlink::packet_core::Nla;
 use vswitch_sys::netns::NetNs;
 
 use super::{
@@ -15,9 +14,6 @@ use super::{
 
 /// Length of the IPv6 and TCP headers without options, in bytes.
 const IPV6_TCP_HEADER_BYTES: u32 = 60;
-
-/// The attribute of a route that uses a nexthop object, from `linux/rtnetlink.h`.
-const RTA_NH_ID: u16 = 30;
 
 /// Replaces the limit `old_mtu` on an interface's routes with `new_mtu`. `None` stands for no limit. A route with any other limit keeps
 /// it, because the user has set it. If the kernel refuses to change a route, that is logged.
@@ -33,7 +29,7 @@ pub fn limit_routes(
 
         for route in own.filter(|route| can_replace(route, &routes)) {
             let Some(limited) = with_limit(route, old_mtu, new_mtu) else { continue };
-            if let Err(error) = handle.route().add(limited).replace().execute().await {
+            if let Err(error) = handle.route().replace(limited).execute().await {
                 let destination = destination_of(route);
                 tracing::warn!(interface = link.name, ?destination, %error, "cannot change the MTU of a route");
             }
@@ -53,7 +49,7 @@ fn can_replace(route: &RouteMessage, all: &[RouteMessage]) -> bool {
     }
 
     let expires = attribute!(route, RouteAttribute::CacheInfo).is_some_and(|info| info.expires != 0);
-    if expires || route.attributes.iter().any(|attribute| attribute.kind() == RTA_NH_ID) {
+    if expires || attribute!(route, RouteAttribute::NhId).is_some() {
         return false;
     }
 
@@ -66,14 +62,14 @@ fn can_replace(route: &RouteMessage, all: &[RouteMessage]) -> bool {
 /// Returns the request that changes a route's limit, or `None` if the route needs no change or has a limit of its own.
 fn with_limit(route: &RouteMessage, old_mtu: Option<u32>, new_mtu: Option<u32>) -> Option<RouteMessage> {
     let limit = |mtu: u32| match route.header.address_family {
-        AddressFamily::Inet6 => RouteMetric::Advmss(mtu.saturating_sub(IPV6_TCP_HEADER_BYTES)),
+        AddressFamily::Inet6 => RouteMetric::AdvMss(mtu.saturating_sub(IPV6_TCP_HEADER_BYTES)),
         _ => RouteMetric::Mtu(mtu),
     };
 
     let before = attribute!(route, RouteAttribute::Metrics).cloned().unwrap_or_default();
     let mut metrics = before.clone();
     metrics.retain(|metric| Some(metric) != old_mtu.map(limit).as_ref());
-    if metrics.iter().any(|metric| matches!(metric, RouteMetric::Mtu(_) | RouteMetric::Advmss(_))) {
+    if metrics.iter().any(|metric| matches!(metric, RouteMetric::Mtu(_) | RouteMetric::AdvMss(_))) {
         return None;
     }
 
@@ -84,7 +80,7 @@ fn with_limit(route: &RouteMessage, old_mtu: Option<u32>, new_mtu: Option<u32>) 
 
     let mut limited = route.clone();
     // The other flags report the route's state, and the kernel refuses them in a request.
-    limited.header.flags &= RouteFlags::Onlink;
+    limited.header.flags &= RouteFlags::OnLink;
     limited
         .attributes
         .retain(|attribute| !matches!(attribute, RouteAttribute::Metrics(_) | RouteAttribute::CacheInfo(_)));

@@ -4,13 +4,11 @@ use std::os::fd::{AsFd, AsRawFd};
 
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{InfoData, InfoVeth, LinkAttribute};
-use netlink_packet_route::nsid::{NsidAttribute, NsidMessage};
-use rtnetlink::packet_core::{NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
-use rtnetlink::{Handle, LinkUnspec, LinkVeth};
-use tokio_stream::StreamExt;
+use netlink_packet_route::nsid::{NsIdAttribute, NsIdMessage};
+use rtnetlink::{Handle, LinkMessageBuilder, LinkUnspec, LinkVeth};
 
 use super::{
-    ALIAS, Link, LinkConfig, NetlinkError, find, first_link, get_links, ipv6, link, link_at, links, request,
+    ALIAS, Link, LinkConfig, NetlinkError, ask, ask_link, find, ipv6, link, link_at, link_of, links, request,
     unless_gone, visit,
 };
 use vswitch_sys::ethtool;
@@ -45,19 +43,19 @@ pub fn add_veth(
         let mut end = LinkUnspec::new_with_name(far_name)
             .address(config.mac.0.to_vec())
             .mtu(config.mtu)
-            .append_extra_attribute(LinkAttribute::TxQueueLen(config.tx_queue_frames))
-            .append_extra_attribute(LinkAttribute::NumTxQueues(1))
-            .append_extra_attribute(LinkAttribute::NumRxQueues(1))
+            .append_attribute(LinkAttribute::TxQueueLen(config.tx_queue_frames))
+            .append_attribute(LinkAttribute::NumTxQueues(1))
+            .append_attribute(LinkAttribute::NumRxQueues(1))
             .setns_by_fd(far.as_fd().as_raw_fd());
         if !has_offloads {
-            end = end.append_extra_attribute(LinkAttribute::GsoMaxSegs(1));
+            end = end.append_attribute(LinkAttribute::GsoMaxSegs(1));
         }
 
-        let peer = InfoData::Veth(InfoVeth::Peer(end.build()));
-        let pair = LinkVeth::new(host.name, far_name).mtu(config.mtu).index(host.index).set_info_data(peer);
+        let peer = InfoData::Veth(vec![InfoVeth::Peer(end.build())]);
+        let pair = LinkVeth::new(host.name, far_name).mtu(config.mtu).ifindex(host.index).set_info_data(peer);
         // The default of one queue per CPU would only waste memory.
-        let pair = pair.append_extra_attribute(LinkAttribute::NumTxQueues(1));
-        let pair = pair.append_extra_attribute(LinkAttribute::NumRxQueues(1));
+        let pair = pair.append_attribute(LinkAttribute::NumTxQueues(1));
+        let pair = pair.append_attribute(LinkAttribute::NumRxQueues(1));
 
         let made = handle.link().add(pair.up().build()).execute().await;
         made.map_err(request(|| format!("creating the interface {far_name}")))?;
@@ -85,8 +83,8 @@ pub fn add_nat_link(
     let what = || format!("creating the interface {far_name}");
     visit(ns, async |handle| {
         let end = LinkUnspec::new_with_name(far_name).setns_by_fd(far.as_fd().as_raw_fd());
-        let peer = InfoData::Veth(InfoVeth::Peer(end.build()));
-        let pair = LinkVeth::new(name, far_name).index(index).set_info_data(peer);
+        let peer = InfoData::Veth(vec![InfoVeth::Peer(end.build())]);
+        let pair = LinkVeth::new(name, far_name).ifindex(index).set_info_data(peer);
         handle.link().add(pair.up().build()).execute().await.map_err(request(what))
     })?;
 
@@ -96,7 +94,7 @@ pub fn add_nat_link(
 
     visit(far, async |handle| {
         ipv6::set_up(&far_end.name, false);
-        let up = LinkUnspec::new_with_index(far_index).up().build();
+        let up = LinkUnspec::new_with_ifindex(far_index).up().build();
         handle.link().set(up).execute().await.map_err(request(what))
     })?;
     Ok(far_index)
@@ -116,9 +114,9 @@ pub fn leads_to(ns: &NetNs, link: &Link, far: &NetNs) -> Result<bool, NetlinkErr
 pub fn peer_of(ns: &NetNs, link: &Link) -> Result<Option<Link>, NetlinkError> {
     let Some((index, namespace)) = link.peer.zip(link.peer_namespace) else { return Ok(None) };
     visit(ns, async |handle| {
-        let mut query = get_links(&handle).match_index(index);
-        query.message_mut().attributes.push(LinkAttribute::IfNetnsId(namespace));
-        first_link(query).await.map_err(request(|| format!("looking up the peer of {}", link.name)))
+        let query = LinkUnspec::new_with_ifindex(index).append_attribute(LinkAttribute::IfNetNsId(namespace));
+        let found = ask_link(&handle, query).await;
+        Ok(found.map_err(request(|| format!("looking up the peer of {}", link.name)))?.map(link_of))
     })
 }
 
@@ -138,23 +136,15 @@ fn number_of(ns: &NetNs, far: &NetNs) -> Result<Option<i32>, NetlinkError> {
 }
 
 async fn ask_number(handle: &Handle, far: &NetNs) -> Result<Option<i32>, rtnetlink::Error> {
-    let mut question = NsidMessage::default();
-    question.attributes.push(NsidAttribute::Fd(far.as_fd().as_raw_fd() as u32));
-    let mut asked = NetlinkMessage::from(RouteNetlinkMessage::GetNsId(question));
-    asked.header.flags = NLM_F_REQUEST;
+    let mut question = NsIdMessage::default();
+    question.attributes.push(NsIdAttribute::Fd(far.as_fd().as_raw_fd() as u32));
 
-    let mut answers = handle.clone().request(asked)?;
-    while let Some(answer) = answers.next().await {
-        match answer.payload {
-            NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewNsId(found)) => {
-                return Ok(attribute!(found, NsidAttribute::Id).copied().filter(|number| *number >= 0));
-            }
-            NetlinkPayload::Error(error) => return Err(rtnetlink::Error::NetlinkError(error)),
-            _ => {}
-        }
-    }
-
-    Ok(None)
+    let Some(RouteNetlinkMessage::NewNsId(found)) =
+        ask(handle, RouteNetlinkMessage::GetNsId(question)).await?
+    else {
+        return Ok(None);
+    };
+    Ok(attribute!(found, NsIdAttribute::Id).copied().filter(|number| *number >= 0))
 }
 
 /// Brings an interface up or down. While a veth is down, its peer has no carrier. A missing interface is not an error.
@@ -191,7 +181,7 @@ pub fn set_checksum_offload(ns: &NetNs, name: &str, is_on: bool) -> Result<(), N
 pub fn rename_link(ns: &NetNs, name: &str, new_name: &str) -> Result<bool, NetlinkError> {
     visit(ns, async |handle| {
         let Some(link) = find(&handle, name).await? else { return Ok(false) };
-        let renamed = LinkUnspec::new_with_index(link.index).name(new_name.into()).build();
+        let renamed = LinkUnspec::new_with_ifindex(link.index).name(new_name).build();
         let set = unless_gone(handle.link().set(renamed).execute().await);
         set.map_err(request(|| format!("renaming {name} to {new_name}")))
     })
@@ -204,7 +194,7 @@ pub fn delete_links(ns: &NetNs, names: &[&str], group: u32) -> Result<(), Netlin
         let mut has_any = false;
         for &name in names {
             let grouped = LinkUnspec::new_with_name(name);
-            let grouped = grouped.append_extra_attribute(LinkAttribute::Group(group)).build();
+            let grouped = grouped.append_attribute(LinkAttribute::Group(group)).build();
             let set = unless_gone(handle.link().set(grouped).execute().await);
             has_any |= set.map_err(request(|| format!("removing {name}")))?;
         }
@@ -214,9 +204,8 @@ pub fn delete_links(ns: &NetNs, names: &[&str], group: u32) -> Result<(), Netlin
             return Ok(());
         }
 
-        let mut all = handle.link().del(0);
-        all.message_mut().attributes.push(LinkAttribute::Group(group));
-        let removed = unless_gone(all.execute().await);
+        let all = LinkMessageBuilder::<LinkUnspec>::new().link_group(group).build();
+        let removed = unless_gone(handle.link().del(all).execute().await);
         removed.map(drop).map_err(request(|| format!("removing {}", names.join(", "))))
     })
 }
@@ -225,7 +214,7 @@ pub fn delete_links(ns: &NetNs, names: &[&str], group: u32) -> Result<(), Netlin
 pub fn mark(ns: &NetNs) -> Result<(), NetlinkError> {
     visit(ns, async |handle| {
         let marked = LinkUnspec::new_with_name(LOOPBACK);
-        let marked = marked.append_extra_attribute(LinkAttribute::IfAlias(ALIAS.into())).build();
+        let marked = marked.append_attribute(LinkAttribute::IfAlias(ALIAS.into())).build();
         handle
             .link()
             .set(marked)

@@ -23,9 +23,9 @@ pub fn add_vxlan(underlay: &NetNs, ns: &NetNs, name: &str, port: u16) -> Result<
             .port(port)
             .append_info_data(InfoVxlan::CollectMetadata(true))
             .append_info_data(InfoVxlan::Learning(false))
-            .append_info_data(InfoVxlan::PortRange(SOURCE_PORTS))
+            .port_range(SOURCE_PORTS.0, SOURCE_PORTS.1)
             // RFC 7348 section 4.1: packets without a checksum are accepted.
-            .append_info_data(InfoVxlan::UDPZeroCsumRX(true));
+            .append_info_data(InfoVxlan::UdpZeroCsumRx(true));
         let device = device.setns_by_fd(ns.as_fd().as_raw_fd()).up().build();
         let made = handle.link().add(device).execute().await;
         made.map_err(request(|| format!("creating the VXLAN device for UDP port {port}")))

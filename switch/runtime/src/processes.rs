@@ -162,7 +162,7 @@ impl Stat {
             i64::try_from(started_s).ok().and_then(|s| Timestamp::from_second(s).ok()).unwrap_or_default();
         let is_recent = clock.now_s.saturating_sub(started_s) < DAY_S;
         let form = if is_recent { "%H:%M" } else { "%m-%d" };
-        time.to_zoned(clock.zone.clone()).strftime(form).to_string()
+        time.to_zoned_datetime(clock.zone.clone()).strftime(form).to_string()
     }
 
     /// Formats the consumed CPU time as hours, minutes and seconds.

@@ -185,10 +185,10 @@ mod tests {
                 }
                 prop_assert_eq!(requests.get(&self::id(first, u32::MAX)), None);
             }
-            let bytes = postcard::to_allocvec(&requests).unwrap();
+            let bytes = postcard::to_vec(&requests).unwrap();
             let read: Few = postcard::from_bytes(&bytes).unwrap();
             prop_assert_eq!(&read, &requests);
-            prop_assert_eq!(postcard::to_allocvec(&read).unwrap(), bytes);
+            prop_assert_eq!(postcard::to_vec(&read).unwrap(), bytes);
         }
     }
 
@@ -197,7 +197,7 @@ mod tests {
         let full =
             |first: u8| -> Vec<(RequestId, Outcome<u32>)> { (0..4).map(|n| (id(first, n), Ok(n))).collect() };
         let read = |current: Vec<_>, full: Vec<Vec<_>>, count: u64| {
-            let bytes = postcard::to_allocvec(&(current, full, count)).unwrap();
+            let bytes = postcard::to_vec(&(current, full, count)).unwrap();
             postcard::from_bytes::<Few>(&bytes)
         };
         type PairList = Vec<(RequestId, Outcome<u32>)>;

@@ -66,7 +66,7 @@ pub enum SnapshotError {
 /// Encodes a snapshot. `sections` is a tuple with one element per section.
 pub(super) fn write(kind: Kind, level: u8, sections: &impl Serialize) -> Vec<u8> {
     let snapshot = (kind.magic(), level, sections);
-    postcard::to_allocvec(&snapshot).expect("plain data into memory can always be encoded")
+    postcard::to_vec(&snapshot).expect("plain data into memory can always be encoded")
 }
 
 pub(super) struct Sections<'a> {

@@ -27,7 +27,8 @@ fn run() -> io::Result<Infallible> {
     let words: Result<Vec<CString>, _> = words.map(CString::new).collect();
     let words = words.map_err(io::Error::other)?;
     let program = words.first().ok_or(io::ErrorKind::InvalidInput)?;
-    Ok(execvp(program, &words)?)
+    let Err(error) = execvp(program, &words);
+    Err(error.into())
 }
 
 fn rule(name: &str) -> Option<Vec<libc::sock_filter>> {

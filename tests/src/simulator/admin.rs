@@ -1,6 +1,6 @@
 //! The administrator, who adds, promotes, demotes, replaces and removes nodes during a run.
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 use vswitch_consensus::{InitialLog, RaftRole};
 use vswitch_proto::id::NodeId;

@@ -1,6 +1,6 @@
 //! Fault injection.
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use vswitch_consensus::testing::Full;

@@ -3,7 +3,7 @@
 
 use std::net::Ipv4Addr;
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 use vswitch_consensus::{NotProposed, StateMachine as _};
 use vswitch_proto::command::SharedEnvelope;

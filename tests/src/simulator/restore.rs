@@ -9,7 +9,7 @@
 //!   leader reports it. This cannot hold if a forgotten vote gives a term a second leader, whose entries look like the first one's.
 //! - Nobody reports lost changes if there are none, and the cluster then assigns addresses.
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 use vswitch_consensus::Group;
 use vswitch_consensus::testing::{Incarnation, Incarnations};

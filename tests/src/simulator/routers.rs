@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::seq::IteratorRandom as _;
 use vswitch_consensus::Group;
 use vswitch_proto::id::NodeId;

@@ -52,7 +52,7 @@ impl StateMachine for Subject {
     }
 
     fn apply(&mut self, envelope: &SharedEnvelope) -> Result<SharedApplied, Rejected> {
-        self.chain = hash(self.chain, &postcard::to_allocvec(envelope).expect("plain data can be encoded"));
+        self.chain = hash(self.chain, &postcard::to_vec(envelope).expect("plain data can be encoded"));
         if is_left_out() {
             return self.shared.clone().apply(envelope);
         }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use vswitch_consensus::testing::{Call, Crash, Disk, Full};
 use vswitch_consensus::{
     Dropped, Failure, Group, InitialLog, InvalidMessage, Output, RaftRole, Sender, SenderRole, Settings,

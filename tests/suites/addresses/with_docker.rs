@@ -10,7 +10,7 @@ use std::time::Instant;
 use anyhow::ensure;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use vswitch_tests::Host;
 use vswitch_tests::cluster::daemon;
 use vswitch_tests::docker::Docker;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use vswitch_tests::name_server::NameServer;
 use vswitch_tests::netns::inside;
 use vswitch_tests::outside::{own_configuration, set_name_servers};
@@ -62,10 +62,10 @@ impl Project {
             let mut service = json!({"image": "busybox", "command": command});
             // The first service is in all networks, because Compose creates only those that are used.
             let count = if index == 0 { NETWORKS.len() } else { random.random_range(1..=NETWORKS.len()) };
-            for network in NETWORKS.choose_multiple(random, count) {
+            for network in NETWORKS.sample(random, count) {
                 let (count, priority) =
                     (random.random_range(0..3), *[0, 0, 0, 1, -1].choose(random).unwrap());
-                let aliases: Vec<_> = ALIASES.choose_multiple(random, count).collect();
+                let aliases: Vec<_> = ALIASES.sample(random, count).collect();
                 service["networks"][network] =
                     json!({"aliases": aliases, "priority": random.random_range(0..3)});
                 if is_docker_28 {

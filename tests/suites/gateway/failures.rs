@@ -120,7 +120,7 @@ fn exchange_some(one: &TcpStream, other: &TcpStream) {
 /// Returns the number of TCP retransmissions and zero-window probes that a machine has sent.
 fn repeated(counters: &str) -> u64 {
     let lines: Vec<Vec<&str>> = counters.lines().map(|line| line.split(' ').collect()).collect();
-    let named = lines.chunks_exact(2).flat_map(|pair| pair[0].iter().zip(&pair[1]));
+    let named = lines.as_chunks().0.iter().flat_map(|[names, values]| names.iter().zip(values));
     let counts = named.filter(|(name, _)| ["RetransSegs", "TCPWinProbe"].contains(name));
     let counts: Vec<u64> = counts.map(|(_, value)| value.parse().expect("a number")).collect();
     assert_eq!(counts.len(), 2, "{counters}");

@@ -4,7 +4,7 @@ use std::fmt;
 
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use vswitch_sys::features::kernel_version;
 
 use super::commands::RECIPES;

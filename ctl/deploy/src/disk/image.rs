@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use vswitch_cli::failure::complain;
+use vswitch_lab::hex;
 use vswitch_lab::image::{Firmware, HEAD_BYTES, mistaken_file};
 use vswitch_lab::vm::{DISK_BYTES, OVERLAY, may_boot_elsewhere};
 
@@ -86,7 +87,7 @@ impl Image {
         let mut origin = Origin { path: path.into(), stamp: stamp(&files)?, format, ..Origin::default() };
         if nodes().any(|node| text(&node["file"]).contains("://")) {
             // The local files do not identify what a server holds, so this copy is never shared.
-            origin.digest = format!("{:x}", Sha256::digest(format!("{:?}", SystemTime::now())));
+            origin.digest = hex(&Sha256::digest(format!("{:?}", SystemTime::now())));
         }
 
         let bytes = top["image"]["virtual-size"].as_u64().unwrap_or_default();
@@ -134,12 +135,13 @@ impl Image {
                 if is_sparse {
                     digest.update(offset.to_le_bytes());
                 }
-                io::Write::write_all(&mut digest, chunk)
+                digest.update(chunk);
+                Ok(())
             };
             let bytes = read_chunks("reading", file, is_sparse, add).await.map_err(at(file))?;
             digest.update(bytes.to_le_bytes());
         }
-        Ok(format!("{:x}{}", digest.finalize(), if is_sparse { SPARSE } else { "" }))
+        Ok(format!("{}{}", hex(&digest.finalize()), if is_sparse { SPARSE } else { "" }))
     }
 
     /// Copies the image to a single new file.

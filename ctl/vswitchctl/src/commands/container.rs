@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use jiff::{Timestamp, Zoned};
+use jiff::{Timestamp, ZonedDateTime};
 use serde::Serialize;
 use vswitch_proto::api::{Adopt, Container, ContainerSummary, Created, Exit, Network};
 use vswitch_proto::text::shown;
@@ -101,7 +101,7 @@ fn created_at(container: &ContainerSummary) -> Timestamp {
     Timestamp::from_second(time.as_second()).unwrap_or_default()
 }
 
-fn row(container: ContainerSummary, no_trunc: bool, now: &Zoned) -> ContainerRow {
+fn row(container: ContainerSummary, no_trunc: bool, now: &ZonedDateTime) -> ContainerRow {
     let created = created_at(&container);
     let command = shown(&container.command);
     let command = if no_trunc { command } else { ellipsis(&command, COMMAND_WIDTH) };
@@ -237,7 +237,7 @@ mod tests {
             labels: [("a".into(), "1".into()), ("b".into(), String::new())].into(),
             waits_for: String::new(),
         };
-        let now = Timestamp::from_second(1_431_431_490 + 200).unwrap().to_zoned(TimeZone::UTC);
+        let now = Timestamp::from_second(1_431_431_490 + 200).unwrap().to_zoned_datetime(TimeZone::UTC);
         let rows = [row(container.clone(), false, &now)];
         assert_eq!(
             LISTING.print(&ListFormat::Table, false, &rows).unwrap(),

@@ -113,7 +113,7 @@ struct Actor<'a> {
 
 fn row(event: &Event) -> EventRow<'_> {
     let Event { seq, at_ms, kind, action, id, name, attributes } = event;
-    let name_too = Some(("name", name.as_str())).filter(|_| !name.is_empty());
+    let name_too = (!name.is_empty()).then_some(("name", name.as_str()));
     let all = attributes.iter().map(|(key, value)| (key.as_str(), value.as_str())).chain(name_too);
 
     EventRow {

@@ -194,7 +194,7 @@ impl<'a> Column<'a> {
 
         let mut spans: Vec<(Option<i32>, i32, usize)> = spans
             .into_iter()
-            .map(|(network, (top, bottom))| (Some(top).filter(|_| !rises(network)), bottom, network))
+            .map(|(network, (top, bottom))| ((!rises(network)).then_some(top), bottom, network))
             .collect();
         // Assign lanes first to the lines that enter the column from above. Sort them by their lower end, so that they do not
         // cross each other's connections.

@@ -163,8 +163,9 @@ pub(super) fn prefixes(list: &str) -> Result<Vec<IpNet>, Mistake> {
 
 /// Parses an address or a prefix without host bits.
 pub fn prefix(text: &str) -> Result<IpNet, Mistake> {
-    let address = || text.parse::<IpAddr>().map(IpNet::from);
-    let prefix: IpNet = text.parse().or_else(|_| address()).map_err(|_| Mistake::NotAPrefix(text.into()))?;
+    let single = || text.parse::<IpAddr>().ok().map(IpNet::from);
+    let prefix =
+        address::stored_prefix(text).or_else(single).ok_or_else(|| Mistake::NotAPrefix(text.into()))?;
     let meant = prefix.trunc();
     if prefix == meant { Ok(prefix) } else { Err(Mistake::HostBits { prefix, meant }) }
 }
@@ -175,7 +176,7 @@ pub fn routes(value: &str) -> Result<Vec<(IpNet, IpAddr)>, RouteMistake> {
     for text in value.split(',').map(str::trim) {
         let not_a_route = || RouteMistake::NotARoute(text.into());
         let (prefix, gateway) = text.split_once('=').ok_or_else(not_a_route)?;
-        let prefix: IpNet = prefix.trim().parse().map_err(|_| not_a_route())?;
+        let prefix = address::stored_prefix(prefix.trim()).ok_or_else(not_a_route)?;
         let meant = address::canonical(prefix.trunc());
         let prefix = address::canonical(prefix);
         let gateway = address::ip(gateway.trim()).map_err(|_| not_a_route())?;

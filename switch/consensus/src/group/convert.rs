@@ -16,7 +16,7 @@ use vswitch_proto::peer::{
 const TRANSFER: &[u8] = b"CampaignTransfer";
 
 pub(super) fn encode_change(change: &MembershipChange) -> Vec<u8> {
-    postcard::to_allocvec(change).expect("plain data into memory can always be encoded")
+    postcard::to_vec(change).expect("plain data into memory can always be encoded")
 }
 
 pub(super) fn change_of(entry: &RaftEntry) -> MembershipChange {

@@ -63,8 +63,8 @@ pub(super) struct SnapshotFile {
 
 pub(super) fn write(state: &Shared, cluster: ClusterId, applied: u64, taken_at_ms: u64) -> Vec<u8> {
     let header = SnapshotHeader { cluster, applied, taken_at_ms, version: version().into() };
-    let body = postcard::to_allocvec(&(header, state.to_bytes()))
-        .expect("plain data into memory can always be encoded");
+    let body =
+        postcard::to_vec(&(header, state.to_bytes())).expect("plain data into memory can always be encoded");
     [MAGIC, &[VERSION], &Sha256::digest(&body)[..], &body].concat()
 }
 

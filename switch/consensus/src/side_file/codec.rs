@@ -26,7 +26,9 @@ pub(super) enum Undecodable {
 impl<T: Serialize + DeserializeOwned> Codec<T> {
     /// A version byte, followed by postcard data.
     pub const POSTCARD: Self = Codec {
-        encode: |value| postcard::to_extend(value, vec![POSTCARD_VERSION]).map_err(io::Error::other),
+        encode: |value| {
+            Ok([vec![POSTCARD_VERSION], postcard::to_vec(value).map_err(io::Error::other)?].concat())
+        },
         decode: decode_postcard,
         bytes_max: 64 << 10,
     };

@@ -276,7 +276,7 @@ async fn node_of_another_authority_is_refused_on_both_sides() {
 fn trusting(host: &TestNode) -> Arc<dyn rustls::client::danger::ServerCertVerifier> {
     let mut roots = rustls::RootCertStore::empty();
     roots.add(host.credentials.identity.authority.clone().into()).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = tls::provider();
     rustls::client::WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build().unwrap()
 }
 

@@ -121,7 +121,11 @@ pub fn channel<T>(connection: &ConnectionCommon<T>) -> Result<Channel, Error> {
     connection.export_keying_material(Channel::default(), b"EXPORTER-Channel-Binding", None)
 }
 
-fn provider() -> Arc<CryptoProvider> {
+#[expect(
+    deprecated,
+    reason = "rustls prefers its post-quantum provider, a second cryptographic library that takes minutes to build"
+)]
+pub(super) fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 

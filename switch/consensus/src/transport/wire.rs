@@ -509,7 +509,7 @@ pub enum Denied {
 }
 
 pub fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_allocvec(value).expect("plain data into memory can always be encoded")
+    postcard::to_vec(value).expect("plain data into memory can always be encoded")
 }
 
 /// Decodes a message. Returns `None` if the message is malformed or does not belong to this protocol.

@@ -501,7 +501,7 @@ impl Recorder {
 
     fn takes_another(&self) -> bool {
         let taken =
-            self.frames_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
+            self.frames_left.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
         if !matches!(taken, Ok(2..)) {
             self.end.notify_one();
         }

@@ -95,7 +95,7 @@ pub fn attachments<'a>(
     container: &'a Container,
 ) -> impl Iterator<Item = (&'a Container, &'a Attachment)> {
     let is_known = container.owner().is_some_and(|owner| owner.workload.is_some());
-    let alone = Some(container).filter(|_| !is_known);
+    let alone = (!is_known).then_some(container);
     let records = alone.into_iter().chain(state.endpoints_of_workload(container));
     records.flat_map(|record| record.attachments.iter().map(move |attachment| (record, attachment)))
 }

@@ -160,7 +160,7 @@ impl Stream for Reader {
                 None => return Poll::Ready(None),
                 Some(Some(event)) => {
                     let is_wanted = self.end.as_ref().is_none_or(|end| event.at_ms <= end.at_ms);
-                    return Poll::Ready(Some(event).filter(|_| is_wanted));
+                    return Poll::Ready(is_wanted.then_some(event));
                 }
                 Some(None) => {}
             }

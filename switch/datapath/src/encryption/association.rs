@@ -300,7 +300,7 @@ impl Association {
             return None;
         }
 
-        if credit.fetch_update(Relaxed, Relaxed, |credit| credit.checked_sub(bytes)).is_err() {
+        if credit.try_update(Relaxed, Relaxed, |credit| credit.checked_sub(bytes)).is_err() {
             let taken = bytes + self.credit_bytes;
             if self.sent_bytes.0.fetch_add(taken, Relaxed) + taken > self.bytes_max {
                 return None;

@@ -308,8 +308,8 @@ impl Networks {
         for ms in 0..MS_MAX {
             let now = smoltcp::time::Instant::from_millis(ms);
             for (n, &size) in self.sizes.iter().enumerate() {
-                for host in 0..size {
-                    self.hosts[n][host].poll(host, (host + size - 1) % size, now);
+                for (index, host) in self.hosts[n].iter_mut().enumerate() {
+                    host.poll(index, (index + size - 1) % size, now);
                 }
             }
             self.forward(self.t0 + Duration::from_millis(ms.into()));
@@ -327,10 +327,10 @@ fn two_hundred_hosts_ping_and_run_tcp_beside_another_network() {
     let mut networks = Networks::new(&[200, 8]);
     networks.run();
     for (n, &size) in networks.sizes.iter().enumerate() {
-        for host in 0..size {
-            let mut answered = networks.hosts[n][host].answered.clone();
+        for (index, host) in networks.hosts[n].iter().enumerate() {
+            let mut answered = host.answered.clone();
             answered.sort_unstable();
-            let next = (host + 1) % size;
+            let next = (index + 1) % size;
             let mut expected: [IpAddress; 4] =
                 [ipv4(next).into(), ipv6(next).into(), GATEWAY_IPV4.into(), GATEWAY_IPV6.into()];
             expected.sort_unstable();

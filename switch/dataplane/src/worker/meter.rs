@@ -87,7 +87,7 @@ impl Meter {
             }
             Some(begin_ns.saturating_add(cost_ns))
         };
-        self.schedule_ns.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok()
+        self.schedule_ns.try_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok()
     }
 }
 

@@ -158,7 +158,7 @@ struct Pattern(u64);
 
 impl Pattern {
     fn fill(&mut self, buffer: &mut [u8]) {
-        for word in buffer.chunks_exact_mut(8) {
+        for word in buffer.as_chunks_mut::<8>().0 {
             self.0 ^= self.0 << 13;
             self.0 ^= self.0 >> 7;
             self.0 ^= self.0 << 17;

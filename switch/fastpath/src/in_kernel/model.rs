@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use vswitch_datapath::forward::trace::{closer_look, closer_look_for_host, first_packet};
 use vswitch_datapath::forward::{EntryPoint, Fdb, FdbConfig, Ingress, Tunnel, Verdict};
 use vswitch_datapath::frame::Frame;
@@ -101,8 +101,8 @@ impl Dice {
                 vni: Vni::new(network).unwrap(),
                 mac: mac(n),
                 mtu: self.one_of(&[1280, 1500]),
-                ipv4: Some(v4(own)).filter(|_| !self.one_in(10)),
-                ipv6: Some(v6(own)).filter(|_| !self.one_in(10)),
+                ipv4: (!self.one_in(10)).then_some(v4(own)),
+                ipv6: (!self.one_in(10)).then_some(v6(own)),
             };
             all.push((
                 PortId(id),
@@ -124,7 +124,7 @@ impl Dice {
             let network = Arc::make_mut(network);
             network.kind = if vni.get() > 2 { NetworkKind::Wire } else { NetworkKind::Addressed };
             let gateway = Gateway { mac: mac(GATEWAY), ipv4: Some(v4(GATEWAY)), ipv6: Some(v6(GATEWAY)) };
-            network.gateway = Some(gateway).filter(|_| !self.one_in(3));
+            network.gateway = (!self.one_in(3)).then_some(gateway);
             network.security =
                 self.one_of(&[PortSecurity::Registered, PortSecurity::Strict, PortSecurity::Off]);
             network.servers = Servers { dhcp: self.one_in(4), router: self.one_in(4) };
@@ -152,8 +152,8 @@ impl Dice {
                     vni,
                     mac: mac(n),
                     mtu: 1500,
-                    ipv4: Some(v4(n)).filter(|_| !self.one_in(10)),
-                    ipv6: Some(v6(n)).filter(|_| !self.one_in(10)),
+                    ipv4: (!self.one_in(10)).then_some(v4(n)),
+                    ipv6: (!self.one_in(10)).then_some(v6(n)),
                 };
                 let vtep = vtep(self.one_of(&[1, 2]));
                 overlay.remotes.insert(port.mac, vtep.into());

@@ -58,8 +58,8 @@ impl Mapping {
     /// Reads a word-aligned value. Each word is read atomically, but eBPF programs may modify the value between words.
     pub(super) fn read(&self, offset: usize, value: &mut [u8]) -> Option<()> {
         let words = self.words(offset, value.len())?;
-        for (word, bytes) in words.iter().zip(value.chunks_exact_mut(WORD_BYTES)) {
-            bytes.copy_from_slice(&word.load(Ordering::Relaxed).to_ne_bytes());
+        for (word, bytes) in words.iter().zip(value.as_chunks_mut::<WORD_BYTES>().0) {
+            *bytes = word.load(Ordering::Relaxed).to_ne_bytes();
         }
         Some(())
     }

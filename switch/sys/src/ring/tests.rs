@@ -237,7 +237,7 @@ fn writes_stay_in_order_whatever_their_number() {
                 assert!(matches!(completion, Completion::Written { result: Ok(1), .. }), "{completion:?}");
             }
         }
-        expected.extend(std::iter::repeat_n(b'a', count - 1).chain([b'z']));
+        expected.extend(std::iter::repeat_n(b'a', count - 1).chain(*b"z"));
     }
     drop(to);
     ring.release_descriptors().unwrap();

@@ -140,6 +140,7 @@ fn ranges(text: &str) -> Vec<RangeInclusive<u16>> {
 }
 
 #[cfg(test)]
+#[expect(clippy::single_range_in_vec_init, reason = "these are lists of port ranges")]
 mod tests {
     use std::collections::HashSet;
     use std::io::{Read, Write};

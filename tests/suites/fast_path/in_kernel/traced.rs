@@ -7,7 +7,7 @@ use std::net::Ipv4Addr;
 use anyhow::ensure;
 use etherparse::PacketBuilder;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use vswitch_proto::api::Trace;
 use vswitch_proto::id::MacAddr;
 use vswitch_tests::packet::{ETHERTYPE, Packet, frame};

@@ -1,6 +1,6 @@
 //! Commands that show the state of the cluster. Table rows are API types, so templates use the API's field names.
 
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 use vswitch_proto::api::{
     AuthorityRotation, ClusterHash, ClusterHealth, ClusterStatus, Membership, Node, NodeHash, NodeState,
     Problem, Severity,
@@ -91,7 +91,7 @@ pub async fn status(client: &Client, stale: bool, format: Option<&ItemFormat>) -
     }
 }
 
-fn status_text(status: &ClusterStatus, now: &Zoned) -> String {
+fn status_text(status: &ClusterStatus, now: &ZonedDateTime) -> String {
     let row = |heading: &str, value: String| vec![heading.into(), value];
     let (state, reason) = match (status.membership, &status.reason) {
         (Membership::Alone, _) => ("in no cluster", None),
@@ -138,7 +138,7 @@ fn numbers(nodes: &[NodeId]) -> String {
     nodes.iter().map(|node| node.0.to_string()).collect::<Vec<_>>().join(", ")
 }
 
-fn expiry(expires_at_ms: u64, now: &Zoned) -> String {
+fn expiry(expires_at_ms: u64, now: &ZonedDateTime) -> String {
     let end = at_ms(expires_at_ms / 1000 * 1000);
     let at = as_docker(end, now.time_zone());
     let left_s = end.as_second() - now.timestamp().as_second();
@@ -248,7 +248,7 @@ pub(super) fn rotation_text(rotation: &AuthorityRotation) -> String {
     )
 }
 
-fn health_text(health: &ClusterHealth, now: &Zoned) -> String {
+fn health_text(health: &ClusterHealth, now: &ZonedDateTime) -> String {
     let row = |heading: &str, value: String| vec![heading.into(), value];
     let sync = match (health.sync_median_us, health.sync_max_us) {
         (Some(median), Some(max)) => format!("{} median, {} longest", millis(median), millis(max)),

@@ -109,7 +109,7 @@ impl User<'_> {
         let is_named = container.owner().is_none_or(|owner| owner.workload.is_some());
         let host_name =
             container.given_hostname().unwrap_or(if is_named { container.name.as_str() } else { "" });
-        let address = Some(self.address).filter(|_| container.is_live() && !self.attachment.is_down);
+        let address = (container.is_live() && !self.attachment.is_down).then_some(self.address);
         let guest_prober = container.kind.sockets().map(|_| for_probes(daemon));
         Interface { host_name: host_name.into(), address, guest_prober, ..*unnamed }
     }

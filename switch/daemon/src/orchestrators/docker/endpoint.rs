@@ -277,7 +277,7 @@ fn missing_addresses(control: &Control, given: &Interface, container: &Container
     Some(Interface {
         ipv4: ipv4.and_then(|ip| with_prefix(network, ip)),
         ipv6: ipv6.and_then(|ip| with_prefix(network, ip)),
-        mac: Some(interface.mac).filter(|_| given.mac.is_none()),
+        mac: given.mac.is_none().then_some(interface.mac),
     })
 }
 

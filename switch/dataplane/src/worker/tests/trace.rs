@@ -7,7 +7,7 @@ use std::os::fd::OwnedFd;
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::{bind, send};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use vswitch_datapath::forward::trace::{Outcome, first_packet, trace};

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use proptest::prelude::*;
 use vswitch_proto::command::{Addresses, Command, NetworkKind, NodeInfo, SharedChange};
 use vswitch_proto::id::NodeId;
 

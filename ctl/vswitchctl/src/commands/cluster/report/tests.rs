@@ -6,8 +6,8 @@ use super::*;
 
 const HOUR_MS: u64 = 60 * 60 * 1000;
 
-fn utc(seconds: i64) -> Zoned {
-    Timestamp::from_second(seconds).unwrap().to_zoned(TimeZone::UTC)
+fn utc(seconds: i64) -> ZonedDateTime {
+    Timestamp::from_second(seconds).unwrap().to_zoned_datetime(TimeZone::UTC)
 }
 
 fn node(id: u64, state: NodeState) -> Node {
