@@ -352,7 +352,8 @@ fn a_client_uses_a_port_for_two_connections() {
         assert_eq!((from.port(), path_to(site, from)), (43_210, "kernel".into()));
         let second = dial_from(site, 43_210, (host, 8081).into());
         let (second_server, from) = served.accept(host);
-        assert_eq!(from.ip(), GATEWAY[0].parse::<IpAddr>().unwrap());
+        assert_eq!(from.ip(), SERVER[0]);
+        assert_ne!(from.port(), 43_210);
         exchange(&second, &second_server, 1 << 20);
         exchange(&first, &first_server, 1 << 20);
     }

@@ -5,8 +5,8 @@
 //! sent to, and datagrams from other hosts are dropped (address-dependent filtering, RFC 4787 section 5).
 //!
 //! A published port has one socket that all of its clients send to. [`Clients`] records which host address each client used,
-//! because replies must come from that address. It also assigns a gateway port to each client whose own address the container
-//! would not route through the gateway.
+//! because replies must come from that address. It also assigns another source port to a client that would otherwise look like
+//! an earlier one to the container.
 
 use std::hash::BuildHasher;
 use std::net::{IpAddr, SocketAddr};
@@ -156,38 +156,66 @@ pub struct Client {
     pub socket: usize,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum VisibleAs {
-    /// The client's datagrams reach the container with this source address, which is usually the client's real address.
-    Address(SocketAddr),
-    /// The client's datagrams reach the container with this gateway IP address as their source, and with an assigned UDP source
-    /// port.
-    Gateway(IpAddr),
+impl Client {
+    /// Returns what distinguishes this client from others: its address, and the published socket that it sends to.
+    fn identity(&self) -> (SocketAddr, usize) {
+        (self.address, self.socket)
+    }
 }
 
 /// The UDP clients of a published port, keyed by the address that the container sees.
 #[derive(Debug, Default)]
 pub struct Clients {
     clients: Recent<SocketAddr, Client, GENERATION_MAX>,
-    /// The UDP source port assigned to each client whose address is replaced by the gateway's address.
-    ports: Recent<SocketAddr, u16, GENERATION_MAX>,
+    /// The source port assigned to each client whose own port was taken, by the client's identity.
+    ports: Recent<(SocketAddr, usize), u16, GENERATION_MAX>,
 }
 
-/// Number of UDP source ports to try for a new client whose address is replaced by the gateway's address. If all are in use, the
-/// new client takes over another client's source port.
-const PORTS_TRIED: u16 = 32;
+/// Number of other source ports to try for a client whose own port is taken. If all are in use, the new client takes over another
+/// client's source port.
+const PORTS_TRIED: u32 = 32;
+
+/// Lowest port that is substituted for a client's port. Servers may trust lower ports.
+const UNPRIVILEGED: u32 = 1024;
 
 impl Clients {
-    /// Records a datagram from a client, and returns the source address that the container sees.
-    pub fn admit(&mut self, client: Client, visible_as: VisibleAs) -> SocketAddr {
-        let seen = match visible_as {
-            VisibleAs::Gateway(gateway) => SocketAddr::new(gateway, self.port(client.address, gateway)),
-            VisibleAs::Address(address) => address,
+    /// Records a datagram from a client that the container should see as `wanted`, and returns the source address that it sees. The
+    /// port differs if another client has that address, or the same client through another host port.
+    pub fn admit(&mut self, client: Client, wanted: SocketAddr) -> SocketAddr {
+        let holder = self.clients.get(wanted);
+        if holder == Some(client) {
+            return wanted;
+        }
+
+        let seen = if holder.is_some_and(|holder| holder.identity() == client.identity()) {
+            wanted
+        } else if let Some(assigned) = self.assigned(client, wanted.ip()) {
+            assigned
+        } else if holder.is_none() {
+            wanted
+        } else {
+            self.assign(client, wanted)
         };
+
+        self.insert(seen, client);
+        seen
+    }
+
+    /// Like [`Clients::admit`], for a container on this host whose own address is `wanted`. Its datagrams come from a host socket
+    /// of the gateway, which may have been replaced since the previous one.
+    pub fn admit_container(&mut self, client: Client, wanted: SocketAddr) -> SocketAddr {
+        if self.clients.get(wanted).is_some_and(|holder| holder.socket == client.socket) {
+            self.insert(wanted, client);
+            return wanted;
+        }
+        self.admit(client, wanted)
+    }
+
+    /// Records that the container sees a client as `seen`, in place of any other client.
+    pub fn insert(&mut self, seen: SocketAddr, client: Client) {
         if self.clients.get(seen) != Some(client) {
             self.clients.insert(seen, client);
         }
-        seen
     }
 
     /// Looks up a UDP client by `seen`, the source address that its datagrams have when they reach the container.
@@ -200,22 +228,30 @@ impl Clients {
         self.clients.entries()
     }
 
-    /// Assigns a UDP source port to a client whose address is replaced by the gateway's address. The previously assigned port is
-    /// preferred, followed by the client's original source port.
-    fn port(&mut self, address: SocketAddr, gateway: IpAddr) -> u16 {
-        let mut holder = |port| self.clients.get(SocketAddr::new(gateway, port)).map(|client| client.address);
-        if let Some(port) = self.ports.get(address)
-            && holder(port) == Some(address)
-        {
-            return port;
+    /// Returns `ip` with the port that was assigned to a client, if the client still has it.
+    fn assigned(&mut self, client: Client, ip: IpAddr) -> Option<SocketAddr> {
+        let seen = SocketAddr::new(ip, self.ports.get(client.identity())?);
+        let holder = self.clients.get(seen)?;
+        (holder.identity() == client.identity()).then_some(seen)
+    }
+
+    /// Assigns another port to a client, because the address `wanted` is taken.
+    fn assign(&mut self, client: Client, wanted: SocketAddr) -> SocketAddr {
+        /// Step between candidate ports. It is prime, so that the candidates differ.
+        const STEP: u32 = 2039;
+
+        let mut seen = wanted;
+        // If all candidates are in use, the client takes over the last one. Its previous client is assigned a new port later.
+        for index in 1..=PORTS_TRIED {
+            let offset = (u32::from(wanted.port()) + index * STEP) % (0x1_0000 - UNPRIVILEGED);
+            seen.set_port((UNPRIVILEGED + offset) as u16);
+            if self.clients.peek(&seen).is_none_or(|holder| holder.identity() == client.identity()) {
+                break;
+            }
         }
-        let mut candidates =
-            (0..PORTS_TRIED).map(|step| address.port().wrapping_add(step.wrapping_mul(2039)).max(1));
-        let port = candidates.clone().find(|&port| holder(port).is_none_or(|other| other == address));
-        // If all candidates are in use, take over the last one. Its previous client is assigned a new port later.
-        let port = port.or_else(|| candidates.next_back()).unwrap_or(1);
-        self.ports.insert(address, port);
-        port
+
+        self.ports.insert(client.identity(), seen.port());
+        seen
     }
 }
 

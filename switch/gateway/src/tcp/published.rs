@@ -5,7 +5,7 @@
 //! clients that the container would refuse. If the port has other [`replicas`], those get such clients instead.
 
 use std::io::{self, ErrorKind};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 use nix::sys::epoll::EpollFlags;
@@ -37,8 +37,7 @@ const BURST: usize = 16;
 /// Pause after an accept error that is not specific to one connection. The usual cause is too many open files.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Maximum number of source address and port pairs to try for a client whose real address and port collide with another
-/// connection to the container.
+/// Maximum number of source ports to try for a client whose address and port collide with another connection to the container.
 const PORTS_TRIED: usize = 32;
 
 /// The state shared by all published TCP ports of a worker.
@@ -83,9 +82,6 @@ enum Filter {
 pub(crate) struct InboundAddresses {
     pub(crate) port: PortId,
     pub(crate) addresses: TcpAddresses,
-    /// The gateway's address. The container sees it instead of the client's address if another connection already uses the
-    /// client's address and port.
-    gateway: Option<IpAddr>,
     /// Whether the container's replies would bypass the gateway and reach the client directly.
     is_direct: bool,
 }
@@ -330,13 +326,7 @@ impl PublishedTcpPort {
             destination: seen.container,
         };
         let addresses = TcpAddresses { envelope, source_port, destination_port: self.tuple.container.port() };
-
-        let gateway = if seen.container.is_ipv4() {
-            gateway.ipv4.map(IpAddr::V4)
-        } else {
-            gateway.ipv6.map(IpAddr::V6)
-        };
-        Some(InboundAddresses { port: self.tuple.port, addresses, gateway, is_direct })
+        Some(InboundAddresses { port: self.tuple.port, addresses, is_direct })
     }
 }
 
@@ -352,11 +342,12 @@ impl InboundAddresses {
         }
     }
 
-    /// Reserves the source address and port that the container will see for a client of its published port. The pair must not
-    /// collide with another connection to the container. The client's real address is preferred.
+    /// Reserves the source address and port that the container will see for a client of its published port. If the pair
+    /// collides with another connection to the container, the client gets another port. It keeps its address, because servers
+    /// authorize clients by address.
     ///
     /// # Errors
-    /// Fails if no free address is found.
+    /// Fails if no free port is found.
     pub fn reserve(
         &mut self,
         gateway: &mut Gateway,
@@ -368,8 +359,10 @@ impl InboundAddresses {
                 None => {}
                 // The client reconnects from the same port.
                 Some((key, flow)) if flow.is_closed() => gateway.remove(key),
-                Some(_) if self.use_gateway_address() => continue,
-                Some(_) => break,
+                Some(_) => {
+                    self.next_port();
+                    continue;
+                }
             }
 
             gateway.listeners.remove_probe(&tuple);
@@ -399,17 +392,6 @@ impl InboundAddresses {
         let direct = remote.zip(cx.tables.ports.get(&port)).filter(|_| self.is_direct);
         let guard = direct.map(|(client, port)| gateway.io.hairpins.expect(port.vni, container, client));
         guard.transpose().map_err(|_| DropReason::EgressFlows)
-    }
-
-    /// Resolves an address collision by using the gateway's address as the client's address. If the gateway's address is already
-    /// being used, moves to the next source port. Returns false if the network has no gateway.
-    fn use_gateway_address(&mut self) -> bool {
-        let Some(gateway) = self.gateway else { return false };
-        self.is_direct = false;
-        if std::mem::replace(&mut self.addresses.envelope.source, gateway) == gateway {
-            self.next_port();
-        }
-        true
     }
 
     fn next_port(&mut self) {

@@ -9,7 +9,7 @@ use std::time::Instant;
 use vswitch_datapath::forward::Fdb;
 use vswitch_datapath::frame::headers::PROTOCOL_UDP;
 use vswitch_datapath::gateway::clients::{ClientAddresses, LocalClient, ReplyPath};
-use vswitch_datapath::gateway::udp::{Client, Clients, VisibleAs};
+use vswitch_datapath::gateway::udp::{Client, Clients};
 use vswitch_proto::id::{MacAddr, PortId};
 use vswitch_sys::udp::Received;
 
@@ -60,7 +60,7 @@ impl Gateway {
                 if let Some(socket) = sockets.iter().position(|bound| *bound == Some(socket))
                     && clients.find(seen).is_none()
                 {
-                    clients.admit(Client { address, local, socket }, VisibleAs::Address(seen));
+                    clients.insert(seen, Client { address, local, socket });
                 }
             }
         }
@@ -89,33 +89,29 @@ pub(super) fn admit(
     // Hide the client's real address if the server's replies to it would bypass the NAT gateway. Such replies would have to
     // be diverted, and fragments cannot be distinguished from other traffic between the two containers.
     let own = local.and_then(|local| match local.addresses_for(port, cx.tables)? {
-        (seen, ReplyPath::Routed) => Some((VisibleAs::Address(local.address), seen.container)),
+        (seen, ReplyPath::Routed) => Some((local.address, seen.container)),
         (_, ReplyPath::Direct) => None,
     });
-    let (visible_as, container) = match own {
-        Some(own) => own,
+    let (mut seen, container) = match own {
+        Some((own, container)) => (clients.admit_container(client, own), container),
         None => {
             let seen = ClientAddresses::new(address.ip(), port, cx.tables)?;
-            let is_own = seen.client == address.ip();
-            (
-                if is_own { VisibleAs::Address(address) } else { VisibleAs::Gateway(seen.client) },
-                seen.container,
-            )
+            let wanted =
+                if seen.client == address.ip() { address } else { (seen.client, address.port()).into() };
+            (clients.admit(client, wanted), seen.container)
         }
     };
 
-    let Some(vni) = shared_network(cx, port) else {
-        return Some((clients.admit(client, visible_as), container));
-    };
-
     // The container may already see the same address and port for a client that connects through another node.
-    let mut seen = match visible_as {
-        VisibleAs::Address(seen) => seen,
-        VisibleAs::Gateway(_) => clients.admit(client, visible_as),
-    };
-    let server = SocketAddr::new(container, mapping.container.port());
-    seen.set_port(fdb.place_udp_client(vni, server, seen, cx.now)?);
-    Some((clients.admit(client, VisibleAs::Address(seen)), container))
+    if let Some(vni) = shared_network(cx, port) {
+        let server = SocketAddr::new(container, mapping.container.port());
+        let placed = fdb.place_udp_client(vni, server, seen, cx.now)?;
+        if placed != seen.port() {
+            seen.set_port(placed);
+            clients.insert(seen, client);
+        }
+    }
+    Some((seen, container))
 }
 
 /// Returns the flow tuple of a published port's mapping. One mapping covers all addresses of the container.

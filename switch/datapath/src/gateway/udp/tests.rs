@@ -124,14 +124,18 @@ fn client(address: &str) -> Client {
 fn clients_are_seen_at_their_own_address_or_at_the_gateways() {
     let (mut clients, gateway) = (Clients::default(), "172.17.0.1".parse().unwrap());
     let (far, near, other) = (client("192.0.2.1:999"), client("127.0.0.1:999"), client("127.0.0.2:999"));
-    assert_eq!(clients.admit(far, VisibleAs::Address(far.address)), far.address);
-    let seen = clients.admit(near, VisibleAs::Gateway(gateway));
+    assert_eq!(clients.admit(far, far.address), far.address);
+    let seen = clients.admit(near, SocketAddr::new(gateway, near.address.port()));
     assert_eq!(seen, "172.17.0.1:999".parse().unwrap());
-    let seen_other = clients.admit(other, VisibleAs::Gateway(gateway));
+    let seen_other = clients.admit(other, SocketAddr::new(gateway, other.address.port()));
     assert_eq!(seen_other.ip(), gateway);
     assert_ne!(seen_other, seen);
     for _ in 0..3 {
-        assert_eq!(clients.admit(near, VisibleAs::Gateway(gateway)), seen, "it keeps its port");
+        assert_eq!(
+            clients.admit(near, SocketAddr::new(gateway, near.address.port())),
+            seen,
+            "it keeps its port"
+        );
         assert_eq!((clients.find(seen), clients.find(seen_other)), (Some(near), Some(other)));
     }
     assert_eq!(clients.find(far.address), Some(far));
@@ -139,24 +143,54 @@ fn clients_are_seen_at_their_own_address_or_at_the_gateways() {
 
     // The client switches to another address of this host.
     let moved = Client { local: Some(host(10)), ..far };
-    clients.admit(moved, VisibleAs::Address(moved.address));
+    clients.admit(moved, moved.address);
     assert_eq!(clients.find(far.address), Some(moved));
+}
+
+#[test]
+fn a_client_of_two_host_ports_keeps_its_address() {
+    let mut clients = Clients::default();
+    let first = client("192.0.2.1:65000");
+    let second = Client { socket: 1, ..first };
+    assert_eq!(clients.admit(first, first.address), first.address);
+    let seen = clients.admit(second, first.address);
+    assert_eq!(seen.ip(), first.address.ip());
+    assert!(seen != first.address && seen.port() >= 1024, "{seen}");
+
+    // Another socket of the same machine really has the assigned port.
+    let third = Client { address: seen, ..second };
+    let seen_third = clients.admit(third, third.address);
+    for (client, seen) in [(first, first.address), (second, seen), (third, seen_third)] {
+        assert_eq!(clients.admit(client, client.address), seen);
+        assert_eq!(clients.find(seen), Some(client));
+    }
+}
+
+#[test]
+fn a_container_keeps_its_port_when_its_host_socket_changes() {
+    let mut clients = Clients::default();
+    let own = "10.2.0.2:5060".parse().unwrap();
+    let later = client("192.0.2.1:40001");
+    assert_eq!(clients.admit_container(client("192.0.2.1:40000"), own), own);
+    assert_eq!(clients.admit_container(later, own), own);
+    assert_ne!(clients.admit_container(Client { socket: 1, ..later }, own), own);
+    assert_eq!(clients.find(own), Some(later));
 }
 
 #[test]
 fn clients_in_use_are_kept_and_others_forgotten() {
     let (mut clients, gateway) = (Clients::default(), "172.17.0.1".parse().unwrap());
     let busy = client("127.0.0.1:7");
-    let seen = clients.admit(busy, VisibleAs::Gateway(gateway));
+    let seen = clients.admit(busy, SocketAddr::new(gateway, busy.address.port()));
     let address = |number: u32| SocketAddr::new(host(0x7f00_0002 + number), 1 + number as u16 % 50_000);
     for number in 0..20_000 {
         let passing = Client { address: address(number), ..busy };
-        let passing_seen = clients.admit(passing, VisibleAs::Gateway(gateway));
+        let passing_seen = clients.admit(passing, SocketAddr::new(gateway, passing.address.port()));
         assert_eq!(clients.find(passing_seen), Some(passing));
         if number % 1000 == 0 {
-            assert_eq!(clients.admit(busy, VisibleAs::Gateway(gateway)), seen);
+            assert_eq!(clients.admit(busy, SocketAddr::new(gateway, busy.address.port())), seen);
         }
     }
-    let known = (0..20_000).filter(|number| clients.ports.peek(&address(*number)).is_some()).count();
+    let known = clients.all().count();
     assert!((GENERATION_MAX - 1..=2 * GENERATION_MAX).contains(&known), "{known}");
 }

@@ -336,7 +336,7 @@ fn open_inbound(
         }
         Some((key, flow)) if flow.is_closed() => gateway.remove(key),
         // The client already has a connection from this source port, through another published host port. Proxy the new
-        // connection, so that the container sees the gateway's address instead.
+        // connection, so that the container sees another source port.
         Some(_) => return Err(SocketReason::StandIn),
         None => {}
     }
