@@ -5,6 +5,7 @@
 //! dynamic busybox that `packaging/setup test` installs.
 
 use std::ops::{Deref, DerefMut};
+use std::path::PathBuf;
 
 use anyhow::{Context, bail, ensure};
 use serde_json::Value;
@@ -301,6 +302,11 @@ impl Docker {
     /// Returns a container's pid on the machine, or 0 if the container is not running.
     pub fn pid(&self, container: &str) -> u64 {
         self.state(container).ok().and_then(|state| state["Pid"].as_u64()).unwrap_or(0)
+    }
+
+    /// Returns the path of a running container's network namespace.
+    pub fn netns_of(&self, container: &str) -> PathBuf {
+        self.path(format!("/proc/{}/ns/net", self.pid(container)))
     }
 
     /// Runs `docker inspect` with this format.

@@ -289,8 +289,8 @@ fn dhclient_gets_40_routes_in_576_bytes() {
 fn router_advertisements_lead_to_dhcpv6_and_the_link_local_address() {
     let solicited = reply(&plain(), &router_solicitation(VM));
     let mut raw = [0xee; guest::ADVERTISEMENT_BYTES];
-    assert_eq!(guest::advertisement(&plain(), PortId(VM.into()), &mut raw), Some(raw.len()));
-    assert_eq!(raw[vnet_hdr::HEADER_BYTES..], solicited);
+    let length = guest::advertisement(&plain(), PortId(VM.into()), &mut raw).unwrap();
+    assert_eq!(raw[vnet_hdr::HEADER_BYTES..length], solicited);
     assert_eq!(guest::advertisement(&plain(), PortId(CONTAINER.into()), &mut raw), None);
     let other_routers = tables(|network, _| network.servers.router = true);
     assert_eq!(guest::advertisement(&other_routers, PortId(VM.into()), &mut raw), None);
@@ -311,6 +311,22 @@ fn router_advertisements_lead_to_dhcpv6_and_the_link_local_address() {
     let common = "eth.dst=02:00:00:00:00:02 ipv6.src=fe80::ff:fe00:1 ipv6.hlim=255 icmpv6.checksum.status=1
                   icmpv6.opt.linkaddr=02:00:00:00:00:01";
     assert_fields(common, &cases);
+}
+
+#[test]
+fn a_second_card_gets_routes_to_the_dummy_addresses() {
+    let tables = tables(|_, guest| {
+        (guest.has_default_ipv4, guest.has_default_ipv6) = (false, false);
+        guest.dummy_routes = vec!["192.0.0.8".parse().unwrap(), "100:0:0:1::8".parse().unwrap()];
+    });
+    let mut raw = [0; guest::ADVERTISEMENT_BYTES];
+    assert_eq!(guest::advertisement(&tables, PortId(VM.into()), &mut raw), Some(raw.len()));
+
+    let offer = reply(&tables, &dhcp(VM, NONE, &[DISCOVER]));
+    assert_fields("dhcp.option.router=", &[(offer, "dhcp.option.classless_static_route=20c00000080a010001")]);
+
+    let fields = "icmpv6.opt.prefix=fd01::,100:0:0:1::8 icmpv6.opt.prefix.length=80,128 icmpv6.opt.route_lifetime=9000";
+    assert_fields("icmpv6.checksum.status=1", &[(reply(&tables, &router_solicitation(VM)), fields)]);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 mod abandoned_attempts;
 mod checksums;
+pub mod client_addresses;
 mod clients_in_kernel;
 mod crowds;
 mod datagrams;

@@ -2,5 +2,6 @@
 
 vswitch_needs::needs!(Root);
 
+mod client_addresses;
 mod names;
 mod with_podman;

@@ -91,9 +91,10 @@ drop_reasons! {
     /// The packet was sent through the gateway to a container, either in another network or in the sender's own network.
     EgressIsolated = "egress_isolated":
         "Connect both containers to the same network, or publish a port of the destination container.",
-    /// The destination is always blocked for containers: a loopback or multicast address, or a port that vswitchd itself uses.
+    /// The destination is always blocked for containers: a loopback or multicast address, a dummy address such as 192.0.0.8, or a
+    /// port that vswitchd itself uses.
     EgressReserved = "egress_reserved":
-        "Do not send to loopback or multicast addresses, or to vswitchd's own ports. To reach a service on the host, use \
+        "Do not send to these addresses or to vswitchd's own ports. To reach a service on the host, use \
          the gateway's address.",
     /// The source address of an outbound packet is not in the network's subnet.
     EgressSource = "egress_source":

@@ -59,6 +59,8 @@ pub struct Tables {
     /// For each port, the addresses outside its subnets that its container routes through another interface or another router
     /// than the port's gateway. Ports without such addresses have no entry.
     pub detours: Map<PortId, Arc<Prefixes>>,
+    /// The ports that get only the clients of cluster-wide ports, while another interface of the same container gets the others.
+    pub second_targets: Set<PortId>,
     /// For each port whose rules include a partition, the ports that do not get its multicast and broadcast packets.
     pub partitions: Map<PortId, Arc<CutOff>>,
     /// The ports of the replicas that are ready. Other replicas get the clients of a shared TCP port only if none of these accepts them.
@@ -358,6 +360,8 @@ pub struct Guest {
     pub has_default_ipv4: bool,
     /// Whether the virtual machine's IPv6 default route uses this port.
     pub has_default_ipv6: bool,
+    /// The [dummy addresses](crate::gateway::clients::DummyAddresses) that need a route through this port's gateway.
+    pub dummy_routes: Vec<IpAddr>,
     /// The subnets of the virtual machine's encrypted networks, except this port's. It may not send to them through a LAN.
     pub encrypted_subnets: Prefixes,
 }

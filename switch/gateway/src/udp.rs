@@ -443,7 +443,7 @@ impl UdpMapping {
             let remote = self.seen(failure.destination);
             let mut container = self.tuple.container;
             if self.published.is_some() {
-                // Skip clients that the container sees under the gateway's address, because they cannot be looked up by their
+                // Skip clients that the container sees under another address, because they cannot be looked up by their
                 // real address.
                 let seen = ClientAddresses::new(remote.ip(), self.tuple.port, cx.tables);
                 let Some(seen) = seen.filter(|seen| seen.client == remote.ip()) else { return };

@@ -5,10 +5,13 @@ use std::os::fd::{AsFd, AsRawFd};
 
 use ipnet::IpNet;
 use netlink_packet_route::link::LinkAttribute;
-use rtnetlink::LinkUnspec;
+use rtnetlink::{Handle, LinkUnspec};
 use vswitch_proto::id::MacAddr;
 
-use super::{NetlinkError, existing, replace_route, request, unless_ipv6_off, visit};
+use super::{
+    Link, NetlinkError, ROUTE_ORIGIN, destination_of, existing, gateway_of, interface_of, list_all_routes,
+    replace_route, request, unless_ipv6_off, visit,
+};
 use vswitch_sys::netns::NetNs;
 
 /// Moves an interface into another namespace and renames it.
@@ -64,10 +67,45 @@ pub fn add_routes(ns: &NetNs, name: &str, routes: &[Route]) -> Result<(), Netlin
     }
     visit(ns, async |handle| {
         let link = existing(&handle, name).await?;
-        for route @ Route { destination, .. } in routes {
-            unless_ipv6_off(destination.addr(), replace_route(&handle, &link, route).await)
-                .map_err(request(|| format!("adding a route to {destination} on {name}")))?;
+        add_all(&handle, &link, routes).await
+    })
+}
+
+async fn add_all(handle: &Handle, link: &Link, routes: &[Route]) -> Result<(), NetlinkError> {
+    for route @ Route { destination, .. } in routes {
+        unless_ipv6_off(destination.addr(), replace_route(handle, link, route).await)
+            .map_err(request(|| format!("adding a route to {destination} on {}", link.name)))?;
+    }
+    Ok(())
+}
+
+/// Replaces vswitch's routes to any of the `destinations` through an interface with `routes`. A correct route is left unchanged.
+pub fn set_routes_to(
+    ns: &NetNs,
+    link: &Link,
+    destinations: &[IpNet],
+    routes: &[Route],
+) -> Result<(), NetlinkError> {
+    visit(ns, async |handle| {
+        let mut missing = routes.to_vec();
+        for found in list_all_routes(&handle).await? {
+            let Some(destination) = destination_of(&found) else { continue };
+            let is_ours = found.header.protocol == ROUTE_ORIGIN && interface_of(&found) == Some(link.index);
+            if !is_ours || !destinations.contains(&destination) {
+                continue;
+            }
+
+            let is_same =
+                |route: &Route| route.destination == destination && route.next_hop == gateway_of(&found);
+            if let Some(index) = missing.iter().position(is_same) {
+                missing.swap_remove(index);
+            } else {
+                let removed = handle.route().del(found).execute().await;
+                removed
+                    .map_err(request(|| format!("removing the route to {destination} on {}", link.name)))?;
+            }
         }
-        Ok(())
+
+        add_all(&handle, link, &missing).await
     })
 }

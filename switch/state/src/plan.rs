@@ -57,6 +57,7 @@ use vswitch_proto::command::options::{IPV6_MTU_MIN, MTU_MIN};
 use vswitch_proto::wire::encapsulation::Encapsulation;
 
 mod announcements;
+mod dummy_routes;
 mod external;
 mod link;
 mod outside;
@@ -64,6 +65,7 @@ mod ports;
 mod tables;
 
 pub use announcements::{Announcement, Left, Moves};
+pub use dummy_routes::DummyRoute;
 pub use external::{External, ends};
 pub use link::{link_settings, rates};
 pub use outside::{Surroundings, outside};
@@ -128,6 +130,11 @@ pub enum Action {
     SetRoutes {
         container: ContainerId,
         routes: Vec<DefaultRoute>,
+    },
+    /// Replaces the routes that lead the container's replies to dummy addresses back to the gateway.
+    SetDummyRoutes {
+        container: ContainerId,
+        routes: Vec<DummyRoute>,
     },
     /// Rewrites the container's hosts file in place, and sets the DNS server in its resolv.conf.
     WriteHosts {
@@ -282,6 +289,7 @@ pub fn actions(old: View<'_>, new: View<'_>, settings: &Settings) -> Vec<Action>
     actions.extend(link::changes(old, new));
     actions.extend(moved);
     actions.extend(rewired.iter().filter_map(|container| set_routes(old, new, *container)));
+    actions.extend(dummy_routes::changes(old, new, &rewired));
     actions.extend(write_hosts(old, new, rewired));
 
     actions.extend(publications);
@@ -360,6 +368,7 @@ pub fn again(view: View<'_>, failed: &Action, settings: &Settings) -> Option<Act
             }
             Some(Action::SetRoutes { container: *container, routes: routes(view, container) })
         }
+        Action::SetDummyRoutes { container, .. } => dummy_routes::again(view, *container),
         Action::WriteHosts { container, .. } => {
             if !has_file(view, container) {
                 return None;
@@ -403,6 +412,9 @@ pub fn attach_again(
 
     let mut attach = attach(view, view, endpoint, interface, settings);
     attach.gateways = default_gateways(view, &endpoint.container, &attach.interface);
+
+    let dummies = dummy_routes::in_namespace(view, &endpoint.container).into_iter();
+    attach.routes.extend(dummies.filter(|route| route.port == port).map(Route::from));
     Some(attach)
 }
 
@@ -419,6 +431,11 @@ fn connected<'a>(view: View<'a>, id: &EndpointId) -> Option<Connected<'a>> {
 
 fn has_interfaces(view: View<'_>, container: &ContainerId) -> bool {
     view.interfaces_of(container).next().is_some()
+}
+
+/// Returns the path of the network namespace into which a container runtime has moved the endpoint.
+fn sandbox(container: &Container) -> Option<&str> {
+    container.owner()?.sandbox.as_deref()
 }
 
 /// Returns an endpoint and its [dead interface](View::dead_interface), if it has one.

@@ -27,6 +27,7 @@ use super::model::{ContainerId, ContainerKind, Endpoint, Impairment, Model, Netw
 use super::rig::Rig;
 use super::script::Step;
 use super::vm::Vm;
+use crate::gateway::client_addresses::{DUMMY, SECOND_DUMMY};
 
 /// The destinations of the rule that comes with each delay.
 const RULE: &str = "--to=10.0.0.0/8";
@@ -346,24 +347,35 @@ impl World {
         Interface { name, index, mac, addresses, own_address, _card: card }
     }
 
-    /// Gives a guest the default routes that DHCP and router advertisements would: those of its first suitable card.
+    /// Gives a guest the default routes that DHCP and router advertisements would: those of its first suitable card. It also gets
+    /// the routes to the dummy addresses of the cards that published ports forward to.
     fn set_default_routes(&self, guest: ContainerId) {
         let mut cards: Vec<Endpoint<'_>> =
             self.model.endpoints().filter(|endpoint| endpoint.id == guest).collect();
         cards.retain(|card| card.network.has_nat() || card.network.is_lan());
         cards.sort_by_key(|card| &self.interface(*card).name);
-        let ipv4 = cards
+        let router4 = cards
             .first()
             .map(|card| if card.network.is_lan() { ROUTER } else { ipv4(card.link.network, 1) }.to_string());
-        let ipv6 = cards
+        let router6 = cards
             .iter()
             .find(|card| card.network.has_ipv6)
             .map(|card| format!("fd10:{}::1", card.link.network));
-        let script: String = ipv4
+        let mut script: String = router4
             .iter()
-            .chain(&ipv6)
+            .chain(&router6)
             .map(|gateway| format!("route replace default via {gateway}\n"))
             .collect();
+
+        cards.retain(|card| card.network.has_nat());
+        let second = cards.iter().position(|card| card.network.is_cluster_wide()).filter(|index| *index > 0);
+        for (index, [dummy4, dummy6]) in [(Some(0), DUMMY), (second, SECOND_DUMMY)] {
+            let Some(card) = index.and_then(|index| cards.get(index)) else { continue };
+            script += &format!("route replace {dummy4} via {}\n", ipv4(card.link.network, 1));
+            if card.network.has_ipv6 {
+                script += &format!("route replace {dummy6} via fd10:{}::1\n", card.link.network);
+            }
+        }
         self.run_ip(guest, &script);
     }
 

@@ -132,7 +132,7 @@ fn a_service_without_host_ports_sees_the_clients_address() {
     let without_host_address = "--opt=com.docker.network.bridge.inhibit_ipv4=true";
     docker.does(&["network", "create", "--subnet=10.8.0.128/25", without_host_address, "lan"]);
     for network in ["a", "lan"] {
-        for (verb, address) in [("connect", "10.0.0.1"), ("disconnect", "10.8.0.254")] {
+        for (verb, address) in [("connect", "192.0.0.8"), ("disconnect", "10.8.0.254")] {
             docker.does(&["network", verb, network, "web"]);
             wait_until(
                 &format!("{verb} {network}"),
@@ -140,6 +140,17 @@ fn a_service_without_host_ports_sees_the_clients_address() {
                 |seen| *seen == [address; 2],
             );
         }
+    }
+
+    // Another vswitch network takes the default route and the host ports, whose IPv6 clients need the usual dummy address.
+    docker.does(&["rm", "-f", "web"]);
+    docker.does(&["network", "create", "-d", "vswitch", "ahead"]);
+    let run = ["run", "-d", "--name=both", "--net=name=ahead,gw-priority=1", PUBLISHED, "-p", "9090:80"];
+    if docker.version() >= 28 {
+        docker.does(&[&run[..], &["busybox", "sh", "-c", ADDRESS_SERVER]].concat());
+        assert_eq!(client_addresses(&cluster), ["192.0.0.7"; 2]);
+        docker.sh("ip address add 2001:db8::1/128 dev lo");
+        assert_eq!(docker.sh("curl -fs -m 30 http://[2001:db8::1]:9090/cgi-bin/client"), "192.0.0.8\n");
     }
 }
 
@@ -162,7 +173,7 @@ fn a_service_that_routes_through_another_container_stays_reachable() {
     ]);
 
     for destination in ["default", "10.8.0.0/24"] {
-        for (router, address) in [("10.0.0.200", "10.0.0.1"), ("10.0.0.1", "10.8.0.254")] {
+        for (router, address) in [("10.0.0.200", "192.0.0.8"), ("10.0.0.1", "10.8.0.254")] {
             docker.within("web", &["ip", "route", "replace", destination, "via", router]);
             let route = format!("{destination} via {router}");
             wait_until(&route, || client_addresses(&cluster), |seen| *seen == [address; 2]);

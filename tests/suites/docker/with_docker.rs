@@ -17,6 +17,8 @@ fn tell_engine(docker: &Docker, story: impl FnOnce(&Docker)) {
     docker.clears();
 }
 
+#[path = "client_addresses.rs"]
+mod client_addresses;
 #[path = "cluster_ports.rs"]
 pub mod cluster_ports;
 #[path = "command_line.rs"]

@@ -20,9 +20,10 @@ use vswitch_tests::packet::Packet;
 use vswitch_tests::pattern::Pattern;
 use vswitch_tests::wait::{DEADLINE, eventually, wait_until};
 
+use super::client_addresses::DUMMY;
 use super::in_kernel::fragments::{cut_packets, reassembled};
 use super::in_kernel::{exchange_some, flows, forge, path_to, reason_to, site as site_in_kernel};
-use super::site::{GATEWAY, Site, exchange, patient, reset, stop_listening};
+use super::site::{Site, exchange, patient, reset, stop_listening};
 
 /// A daemon with kernel NAT enabled, the container `c`, and the container `web`, whose port 80 is published as host port 8080.
 struct Served {
@@ -218,7 +219,7 @@ fn sockets_serve_clients_that_do_not_fit() {
     exchange(&client, &server, 1 << 20);
 }
 
-/// The container's replies to this client would leave through its other interface, so the gateway substitutes its own address.
+/// The container's replies to this client would leave through its other interface, so the gateway substitutes a dummy address.
 #[test]
 fn a_client_that_the_container_cannot_answer_does_not_wait() {
     let served = Served::new();
@@ -231,7 +232,7 @@ fn a_client_that_the_container_cannot_answer_does_not_wait() {
         let before = retransmitted();
         let client = patient(site.outside.dial((host, 8080).into()).unwrap());
         let (server, from) = served.accept(host);
-        assert_eq!(from.ip(), GATEWAY[index].parse::<IpAddr>().unwrap());
+        assert_eq!(from.ip(), DUMMY[index].parse::<IpAddr>().unwrap());
         assert_eq!(retransmitted(), before);
         exchange(&client, &server, 1 << 20);
     }

@@ -528,6 +528,33 @@ fn clients_of_a_published_port_pass_the_kernel() {
 }
 
 #[test]
+fn an_offloaded_client_can_use_a_second_host_port() {
+    let site = site();
+    site.run("web", &["--net=net", "-p", "8080:80/udp", "-p", "8081:80/udp"]);
+    let host = address(0)[0];
+    let server = site.bind("web", (site.address("web", host), 80));
+    let client = site.outside.bind((SERVER[0], 0));
+    client.set_read_timeout(Some(DEADLINE)).unwrap();
+
+    let path_after_round = || {
+        for _ in 0..ROUND {
+            let senders = [8080, 8081].map(|port| {
+                client.send_to(b"?", (host, port)).unwrap();
+                (port, server.recv_from(&mut [0]).unwrap().1)
+            });
+            for (port, seen) in senders {
+                assert_eq!(seen.ip(), SERVER[0]);
+                server.send_to(b"!", seen).unwrap();
+                assert_eq!(client.recv_from(&mut [0]).unwrap().1, (host, port).into());
+            }
+        }
+        flows(&site).into_iter().find(|flow| flow.state == "published").unwrap().path
+    };
+    wait_until("the kernel carries the first flow", path_after_round, |path| path == "kernel");
+    path_after_round();
+}
+
+#[test]
 fn a_client_is_answered_from_the_address_that_it_sends_to() {
     let site = site();
     site.lab.sh("ip address add 198.51.100.77/24 dev w0");

@@ -13,8 +13,9 @@ use vswitch_tests::outside::{PAGE, ROUTER, SERVER, address};
 use vswitch_tests::wait::{eventually, wait_until};
 use vswitch_tests::{Lab, Outside};
 
+use super::client_addresses::{DUMMY, SECOND_DUMMY};
 use super::requests::{urls, wait_for_client};
-use super::site::{GATEWAY, Site, cluster, exchange, patient, wait_for_addresses};
+use super::site::{Site, cluster, exchange, patient, wait_for_addresses};
 
 #[test]
 fn a_host_with_one_ip_version_answers_at_once_for_the_other() {
@@ -222,11 +223,14 @@ fn a_port_of_the_cluster_answers_whatever_networks_its_container_has() {
     let server = inside(&lab.netns("c"), || UdpSocket::bind("[::]:80")).unwrap();
     let real = [None; 2];
     for (changes, seen) in [
-        (&[][..], GATEWAY.map(Some)),
+        (&[][..], SECOND_DUMMY.map(Some)),
         (&["disconnect local"], real),
         // The new network takes the place of the bridge network, and has no IPv6.
-        (&["connect secret"], [None, Some("10.5.0.1")]),
-        (&["disconnect secret", "connect local", "disconnect net", "connect secret"], [Some("10.5.0.1"); 2]),
+        (&["connect secret"], [None, Some(DUMMY[0])]),
+        (
+            &["disconnect secret", "connect local", "disconnect net", "connect secret"],
+            [Some(SECOND_DUMMY[0]); 2],
+        ),
         (&["disconnect local", "connect net"], real),
     ] {
         changes.iter().for_each(|change| drop(command(&format!("network {change} c"))));

@@ -8,6 +8,7 @@ use vswitch_tests::netns::inside;
 use vswitch_tests::outside::{PAGE, SERVER, address};
 use vswitch_tests::wait::{DEADLINE, eventually, wait_until};
 
+use super::client_addresses::DUMMY;
 use super::site::{GATEWAY, Site, connect, exchange, patient};
 
 /// Command of a container with a web server on port 80, which prints its clients.
@@ -187,10 +188,10 @@ fn a_client_in_the_subnet_of_the_servers_second_network_is_answered() {
     site.run("c", &["--net=net", "-p", "8080:80", "-p", "8080:53/udp"]);
     site.lab.ok(&["network", "connect", "other", "c"]);
     for (index, host) in address(0).into_iter().enumerate() {
-        let gateway: IpAddr = GATEWAY[index].parse().unwrap();
+        let dummy: IpAddr = DUMMY[index].parse().unwrap();
         let listener = site.listen("c", (site.address("c", host), 80));
         let (client, server, from) = visit(&site, &listener, (host, 8080).into());
-        assert_eq!(from.ip(), gateway);
+        assert_eq!(from.ip(), dummy);
         exchange(&client, &server, 1 << 20);
         let server = site.bind("c", (site.address("c", host), 53));
         let client = site.outside.bind((SERVER[index], 0));
@@ -198,7 +199,7 @@ fn a_client_in_the_subnet_of_the_servers_second_network_is_answered() {
         client.send_to(b"who am I", (host, 8080)).unwrap();
         let mut buffer = [0; 100];
         let (_, from) = server.recv_from(&mut buffer).unwrap();
-        assert_eq!(from.ip(), gateway);
+        assert_eq!(from.ip(), dummy);
         server.send_to(b"a stranger", from).unwrap();
         assert_eq!(client.recv_from(&mut buffer).unwrap(), (10, (host, 8080).into()));
     }
@@ -232,17 +233,6 @@ fn a_port_that_a_flow_has_can_be_published() {
         assert_ne!(port(), udp);
         exchange(&inner, &outer, 1 << 20);
     }
-}
-
-#[test]
-fn an_ipv6_client_of_a_container_with_ipv4_comes_from_the_gateway() {
-    let site = Site::with(&[]);
-    site.lab.ok(&["network", "create", "--subnet=10.4.0.0/24", "four"]);
-    site.run("c", &["--net=four", "-p", "8080:80"]);
-    let listener = site.listen("c", ([0, 0, 0, 0], 80));
-    let (client, server, from) = visit(&site, &listener, (address(0)[1], 8080).into());
-    assert_eq!(from.ip().to_string(), "10.4.0.1");
-    exchange(&client, &server, 1 << 20);
 }
 
 #[test]

@@ -6,13 +6,13 @@ use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::PathBuf;
 
-use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
+use rustix::net::sockopt;
 use vswitch_tests::Outside;
 use vswitch_tests::netns::inside;
 use vswitch_tests::outside::{SERVER, address};
 use vswitch_tests::wait::{DEADLINE, wait_until};
 
-use super::site::{cluster, exchange, patient, reset, wait_for_addresses};
+use super::site::{cluster, connect_from, exchange, patient, reset, wait_for_addresses};
 
 const NODES: usize = 3;
 
@@ -45,12 +45,7 @@ impl Service<'_> {
     /// Connects from a given port, and returns the client's end, the server's end, and the port that the server sees.
     fn connect(&self, from_port: u16, node: usize) -> (TcpStream, TcpStream, u16) {
         let to = self.addresses[node];
-        let family = if to.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
-        let open = || rustix::net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None);
-        let client = patient(inside(&self.outside.netns(), open).expect("there is a socket").into());
-        sockopt::set_socket_reuseaddr(&client, true).expect("it is a socket");
-        rustix::net::bind(&client, &SocketAddr::new(self.client, from_port)).expect("the port can be shared");
-        rustix::net::connect(&client, &to).unwrap_or_else(|e| panic!("from {from_port} to {to}: {e}"));
+        let client = connect_from(&self.outside.netns(), SocketAddr::new(self.client, from_port), to);
         let (server, seen) =
             self.server(node).0.accept().unwrap_or_else(|e| panic!("from {from_port} to {to}: {e}"));
         assert_eq!(seen.ip(), self.client, "the server sees the client's address");

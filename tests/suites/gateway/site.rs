@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::PathBuf;
 use std::thread;
 
+use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use vswitch_tests::cluster::{Cluster, daemon};
 use vswitch_tests::netns::inside;
 use vswitch_tests::outside::address;
@@ -143,6 +144,18 @@ pub fn wait_for_addresses(lab: &Lab, container: &str) {
 /// Connects within a network namespace. Returns the kernel's error, or `TimedOut` if nothing happens.
 pub fn connect(netns: &std::path::Path, to: SocketAddr) -> io::Result<TcpStream> {
     inside(netns, || TcpStream::connect_timeout(&to, DEADLINE)).map(patient)
+}
+
+/// Connects within a network namespace, from an address that other connections may use too.
+pub fn connect_from(netns: &std::path::Path, from: SocketAddr, to: SocketAddr) -> TcpStream {
+    let family = if to.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let open = || rustix::net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None);
+    let client = patient(inside(netns, open).expect("there is a socket").into());
+
+    sockopt::set_socket_reuseaddr(&client, true).expect("it is a socket");
+    rustix::net::bind(&client, &from).expect("the port can be shared");
+    rustix::net::connect(&client, &to).unwrap_or_else(|e| panic!("from {from} to {to}: {e}"));
+    client
 }
 
 /// Sets timeouts, so that a hanging test fails.

@@ -32,7 +32,7 @@ fn each_lost_setting_has_a_remedy() {
     let mut server = Server::with_docker_settings(DOCKER_SETTINGS);
     server.docker.sh(&format!("docker network create {SHARED} shared"));
 
-    ipv6_clients_arrive_as_the_gateway(&server);
+    ipv6_clients_are_accepted(&server);
     the_default_address_of_ports_is_ignored(&server);
     a_tunnel_needs_a_smaller_mtu(&server);
     outbound_rules_are_bypassed(&mut server);
@@ -44,7 +44,7 @@ fn seen_client(server: &Server, listener: &TcpListener, to: SocketAddr) -> IpAdd
     listener.accept().unwrap().1.ip().to_canonical()
 }
 
-fn ipv6_clients_arrive_as_the_gateway(server: &Server) {
+fn ipv6_clients_are_accepted(server: &Server) {
     let client = server.outside.netns();
     let [ipv4, ipv6] = address(0).map(|ip| SocketAddr::new(ip, 25));
     let start = |options: &[&str]| {
@@ -57,7 +57,7 @@ fn ipv6_clients_arrive_as_the_gateway(server: &Server) {
     assert_blocked(&client, ipv6);
 
     let moved = start(&["--net=shared", "-p", "25:25"]);
-    assert_eq!(seen_client(server, &moved, ipv6), IpAddr::from([10, 5, 0, 1]));
+    assert_eq!(seen_client(server, &moved, ipv6), IpAddr::from([192, 0, 0, 8]));
 
     let corrected = start(&["--net=shared", "-p", &inline_code(HEADING, ":25:25")]);
     assert_eq!(seen_client(server, &corrected, ipv4), SERVER[0]);

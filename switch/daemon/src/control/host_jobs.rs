@@ -117,7 +117,13 @@ impl Begun {
         let container = container_of(&action);
         // A failure of these actions does not fail the change. A container can run even if a published port is in use, and can
         // exit even if its third-party driver is unavailable.
-        let may_fail = matches!(action, Action::Publish { .. } | Action::Leave(_) | Action::Release { .. });
+        let may_fail = matches!(
+            action,
+            Action::Publish { .. }
+                | Action::SetDummyRoutes { .. }
+                | Action::Leave(_)
+                | Action::Release { .. }
+        );
         let is_link = matches!(action, Action::SetLink { .. });
         let mut job = HostJob::Act { action, recovering, is_retry: false, waiter: None };
         let id = (container, job.part());
@@ -369,6 +375,7 @@ pub fn container_of(action: &Action) -> ContainerId {
         Action::Join(external) | Action::Leave(external) => external.container,
         Action::Detach(detach) => detach.container,
         Action::SetRoutes { container, .. }
+        | Action::SetDummyRoutes { container, .. }
         | Action::SetLink { container, .. }
         | Action::WriteHosts { container, .. }
         | Action::Publish { container, .. }
@@ -406,6 +413,7 @@ fn targets(action: &Action) -> Vec<Wanted> {
         }
         Action::Release { container, network, .. } => Wanted::Addresses(*container, network.id),
         Action::SetRoutes { container, .. } => Wanted::Routes(*container),
+        Action::SetDummyRoutes { container, .. } => Wanted::DummyRoutes(*container),
         Action::SetLink { container, port, .. } => Wanted::Link(*container, *port),
         Action::WriteHosts { container, .. } => Wanted::Names(*container),
         Action::Publish { container, .. } | Action::Unpublish { container } => Wanted::Published(*container),

@@ -237,7 +237,10 @@ fn outdated_tables(view: View<'_>, found: &Tables, wanted: &Tables) -> Vec<Strin
 
     for (name, differs) in [
         ("ports", found.ports != wanted.ports),
-        ("the containers' routes", found.detours != wanted.detours),
+        (
+            "the containers' routes",
+            (&found.detours, &found.second_targets) != (&wanted.detours, &wanted.second_targets),
+        ),
         ("partitions", found.partitions != wanted.partitions),
         ("DNS servers", found.resolvers != wanted.resolvers),
         ("the names of labs", found.labs != wanted.labs),

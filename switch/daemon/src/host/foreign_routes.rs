@@ -25,7 +25,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Minimum ratio of a pause to the preceding reading. It limits the CPU time that many containers or routes can cost.
 const PAUSE_RATIO: u32 = 20;
 
-/// Maximum number of prefixes for one container. A container with more sees all clients under the gateway's address.
+/// Maximum number of prefixes for one container. A container with more sees all clients under a dummy address.
 const PREFIXES_MAX: usize = 256;
 
 /// Keeps the daemon's [`ForeignRoutes`](vswitch_state::ForeignRoutes) up to date, for as long as the daemon runs.

@@ -33,6 +33,7 @@ pub mod docker_dns;
 pub mod docker_hosts;
 pub mod docker_user;
 pub mod drivers;
+mod dummy_routes;
 pub mod encryption;
 mod error;
 pub mod foreign_routes;
@@ -115,6 +116,9 @@ impl Host {
                 set.map_err(|error| HostError::Link { name, error })
             }
             Action::SetRoutes { container, routes } => self.set_routes(&state, &container, routes).await,
+            Action::SetDummyRoutes { container, routes } => {
+                dummy_routes::set(&self.daemon, &self.namespaces, &container, routes).await
+            }
             Action::WriteHosts { container, content, name_server } => {
                 self.write_names(&state, &container, content, name_server).await
             }

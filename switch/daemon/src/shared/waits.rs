@@ -45,6 +45,7 @@ pub enum Wanted {
     /// Releasing addresses that a third-party IPAM driver assigned.
     Addresses(ContainerId, NetworkId),
     Routes(ContainerId),
+    DummyRoutes(ContainerId),
     Link(ContainerId, PortId),
     Names(ContainerId),
     Published(ContainerId),
@@ -72,7 +73,7 @@ impl Wanted {
             Wanted::Start(id) | Wanted::Process(id) | Wanted::Routes(id) | Wanted::Names(id) => Some(*id),
             Wanted::Published(id) | Wanted::Interface(id, _) | Wanted::External(id, _) => Some(*id),
             Wanted::Addresses(id, _) | Wanted::Lease(id, _) | Wanted::Link(id, _) => Some(*id),
-            Wanted::ClusterPorts(id) | Wanted::Files(id) => Some(*id),
+            Wanted::ClusterPorts(id) | Wanted::Files(id) | Wanted::DummyRoutes(id) => Some(*id),
             Wanted::Binding(_) | Wanted::Address | Wanted::Metrics | Wanted::Membership | Wanted::Store => {
                 None
             }
@@ -87,7 +88,7 @@ impl fmt::Display for Wanted {
             Wanted::Process(_) => "state",
             Wanted::Interface(..) | Wanted::External(..) => "interface",
             Wanted::Addresses(..) => "address release",
-            Wanted::Routes(_) => "routes",
+            Wanted::Routes(_) | Wanted::DummyRoutes(_) => "routes",
             Wanted::Link(..) => "link",
             Wanted::Names(_) => "names",
             Wanted::Published(_) => "published ports",

@@ -11,7 +11,7 @@
 //!
 //! # Clients that the container routes elsewhere
 //! A container with several networks may route the client's address through another interface, so its replies would be lost. Only
-//! this node knows the container's networks. It replaces such a client's address with the gateway's, in both directions.
+//! this node knows the container's networks. It replaces such a client's address with a dummy address, in both directions.
 //!
 //! # Limits
 //! A TCP connection is tracked until it closes or reaches the gateway's idle timeout. At most [`OPEN_PER_NODE_MAX`] connections

@@ -59,7 +59,7 @@ use std::time::Instant;
 use vswitch_proto::id::PortId;
 
 use crate::frame::{self, Frame};
-use crate::gateway::clients::visible_address;
+use crate::gateway::clients::relayed_address;
 use crate::tables::Tables;
 use storm::StormControl;
 
@@ -134,7 +134,7 @@ impl Forwarder {
         {
             let verdict = decision.verdict;
             let visible_as = |client| match verdict {
-                Verdict::Port(to) => visible_address(client, to, tables).unwrap_or(client),
+                Verdict::Port(to) => relayed_address(client, to, tables).unwrap_or(client),
                 _ => client,
             };
             match self.fdb.flows().follow(entry, frame, visible_as, now) {

@@ -1,45 +1,97 @@
 //! Chooses the source address that a container sees for each client of its published ports.
+//!
+//! A client keeps its address if the container's replies to that address reach the gateway. Otherwise, a loopback or link-local
+//! client appears as the gateway. Any other client gets one of the [`DummyAddresses`], because servers often trust their own subnet.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use vswitch_proto::id::PortId;
 
 use crate::tables::{Network, Role, Tables};
 
+/// The addresses under which a container sees the clients whose real addresses it cannot reply to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DummyAddresses {
+    pub ipv4: Ipv4Addr,
+    pub ipv6: Ipv6Addr,
+}
+
+impl DummyAddresses {
+    /// The IPv4 dummy address (RFC 7600), and an address in the IPv6 dummy prefix (RFC 9780).
+    pub const USUAL: DummyAddresses = DummyAddresses::ending_in(8);
+
+    /// The addresses for the ports in [`Tables::second_targets`]. A container can route each address through only one interface.
+    /// The IPv4 address belongs to a prefix that is never routed (RFC 7335).
+    pub const SECOND: DummyAddresses = DummyAddresses::ending_in(7);
+
+    const fn ending_in(last: u8) -> DummyAddresses {
+        DummyAddresses {
+            ipv4: Ipv4Addr::new(192, 0, 0, last),
+            ipv6: Ipv6Addr::new(0x100, 0, 0, 1, 0, 0, 0, last as u16),
+        }
+    }
+
+    /// Returns all dummy addresses of both IP versions.
+    pub fn all() -> [IpAddr; 4] {
+        let (usual, second) = (DummyAddresses::USUAL, DummyAddresses::SECOND);
+        [usual.ipv4.into(), usual.ipv6.into(), second.ipv4.into(), second.ipv6.into()]
+    }
+
+    /// Returns the address that has the same IP version as `other`.
+    pub fn like(self, other: IpAddr) -> IpAddr {
+        if other.is_ipv4() { self.ipv4.into() } else { self.ipv6.into() }
+    }
+}
+
 /// The addresses used in packets between a container and a client of its published port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClientAddresses {
-    /// The client's IP address as the container sees it. This is the client's real address if the container's replies can reach
-    /// it, and the gateway's address otherwise.
+    /// The client's IP address as the container sees it.
     pub client: IpAddr,
     pub container: IpAddr,
 }
 
 impl ClientAddresses {
-    /// Chooses the IP addresses for packets between `client` and the container on the switch port `to`. The gateway's address
-    /// replaces the client's if the container's replies would not reach the client's real address. Returns `None` if the
-    /// container or the gateway has no suitable address.
+    /// Chooses the IP addresses for packets between `client` and the container on the switch port `to`. Returns `None` if there is
+    /// no suitable address for one of them.
     pub fn new(client: IpAddr, to: PortId, tables: &Tables) -> Option<ClientAddresses> {
         let (port, network) = tables.port(to)?;
         let ipv4 = port.ipv4.map(IpAddr::V4);
         let ipv6 = port.ipv6.map(IpAddr::V6);
         let container = if client.is_ipv4() { ipv4.or(ipv6) } else { ipv6.or(ipv4) }?;
-        let client = if client.is_ipv4() == container.is_ipv4() {
-            visible_address(client, to, tables)
+
+        let client = if !is_remote(client) {
+            gateway_address(network, container)?
+        } else if client.is_ipv4() == container.is_ipv4() && is_routed(client, to, tables) {
+            client
         } else {
-            gateway_address(network, container)
+            dummy_address(network, container, to, tables)?
         };
-        Some(ClientAddresses { client: client?, container })
+        Some(ClientAddresses { client, container })
     }
 }
 
-/// Returns the address under which the container on the switch port `to` sees a client: the client's own address if replies reach
-/// it, and otherwise the gateway's address of the same IP version.
-pub(crate) fn visible_address(client: IpAddr, to: PortId, tables: &Tables) -> Option<IpAddr> {
+/// Returns the address under which the container on the switch port `to` sees a client that another node relays. `client` is the
+/// address that the other node has chosen, without knowing the container's routes.
+pub(crate) fn relayed_address(client: IpAddr, to: PortId, tables: &Tables) -> Option<IpAddr> {
     if is_remote(client) && is_routed(client, to, tables) {
         return Some(client);
     }
-    gateway_address(tables.port(to)?.1, client)
+
+    let (_, network) = tables.port(to)?;
+    let gateway = gateway_address(network, client)?;
+    if client == gateway || !is_remote(client) {
+        return Some(gateway);
+    }
+    dummy_address(network, client, to, tables)
+}
+
+/// Returns a port's dummy address that has the same IP version as `like`, or `None` if the network's subnet contains it.
+fn dummy_address(network: &Network, like: IpAddr, to: PortId, tables: &Tables) -> Option<IpAddr> {
+    let is_second = tables.second_targets.contains(&to);
+    let address = if is_second { DummyAddresses::SECOND } else { DummyAddresses::USUAL }.like(like);
+    let is_inside = network.names.subnets.iter().any(|subnet| subnet.contains(&address));
+    if is_inside { None } else { Some(address) }
 }
 
 /// Returns the address of a network's gateway that has the same IP version as `like`.
@@ -127,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn gateway_stands_in_for_unroutable_clients() {
+    fn only_loopback_and_link_local_clients_appear_as_the_gateway() {
         const REMOTE: u32 = 9;
         let mut tables = Tables::default();
         let [first, second, other] = [1, 2, 3].map(|vni| Vni::new(vni).unwrap());
@@ -152,18 +204,21 @@ mod tests {
             ("2001:db8::1", 1, "2001:db8::1", "a remote host"),
             ("127.0.0.1", 1, "172.17.0.1", "loopback"),
             ("::1", 1, "fd00::1", "loopback"),
-            ("172.17.0.9", 1, "172.17.0.1", "the container's subnet"),
-            ("172.17.0.2", 1, "172.17.0.1", "the container's own address"),
-            ("fd00::9", 1, "fd00::1", "the container's subnet"),
+            ("172.17.0.9", 1, "192.0.0.8", "the container's subnet"),
+            ("172.17.0.1", 1, "192.0.0.8", "the gateway's address"),
+            ("172.17.0.2", 1, "192.0.0.8", "the container's own address"),
+            ("fd00::9", 1, "100:0:0:1::8", "the container's subnet"),
             ("169.254.1.1", 1, "172.17.0.1", "link-local"),
             ("fe80::1", 1, "fd00::1", "link-local"),
-            ("2001:db8::1", 4, "172.17.0.1", "the other family"),
-            ("192.0.2.1", 6, "fd00::1", "the other family"),
+            ("2001:db8::1", 4, "192.0.0.8", "the other family"),
+            ("::1", 4, "172.17.0.1", "loopback of the other family"),
+            ("fe80::1", 4, "172.17.0.1", "link-local of the other family"),
+            ("192.0.2.1", 6, "100:0:0:1::8", "the other family"),
             ("10.2.0.9", 1, "10.2.0.9", "a network that the container is not in"),
-            ("10.2.0.9", 2, "172.17.0.1", "the subnet of the container's second network"),
-            ("fd02::9", 2, "fd00::1", "the subnet of the container's second network"),
+            ("10.2.0.9", 2, "192.0.0.8", "the subnet of the container's second network"),
+            ("fd02::9", 2, "100:0:0:1::8", "the subnet of the container's second network"),
             ("10.3.0.9", 2, "10.3.0.9", "a network that the container is not in"),
-            ("10.3.0.9", REMOTE, "172.17.0.1", "a network that a container elsewhere may be in"),
+            ("10.3.0.9", REMOTE, "192.0.0.8", "a network that a container elsewhere may be in"),
             ("192.0.2.1", REMOTE, "192.0.2.1", "a remote host, and a container elsewhere"),
         ] {
             let seen = ClientAddresses::new(client.parse().unwrap(), PortId(port), &tables).unwrap();
@@ -171,6 +226,23 @@ mod tests {
             assert_eq!(seen.container.is_ipv4(), seen.client.is_ipv4());
         }
         assert_eq!(ClientAddresses::new("192.0.2.1".parse().unwrap(), PortId(7), &tables), None);
+
+        tables.second_targets.insert(PortId(2));
+        tables.detours.insert(PortId(2), prefixes(&["0.0.0.0/0", "::/0"]));
+        for (client, port, expected, why) in [
+            ("192.0.2.1", 1, "192.0.2.1", "a remote host"),
+            ("192.0.0.8", 1, "192.0.0.8", "replaced by the other node"),
+            ("172.17.0.1", 2, "172.17.0.1", "loopback on the other node"),
+            ("192.0.2.1", 2, "192.0.0.7", "a second interface"),
+            ("192.0.0.8", 2, "192.0.0.7", "replaced twice"),
+            ("2001:db8::1", 2, "100:0:0:1::7", "a second interface"),
+        ] {
+            let seen = relayed_address(client.parse().unwrap(), PortId(port), &tables);
+            assert_eq!(seen, expected.parse().ok(), "{why}");
+        }
+
+        tables.networks.insert(first, network(["192.0.0.0/24", "fd00::/64"], "192.0.0.1", "fd00::1").into());
+        assert_eq!(ClientAddresses::new("2001:db8::1".parse().unwrap(), PortId(4), &tables), None);
     }
 
     #[test]

@@ -5,7 +5,8 @@
 //! allowed and which address the host connects to. It applies these rules in order:
 //!
 //! 1. Internal networks and networks with egress turned off have no outbound access.
-//! 2. Unspecified, loopback, IPv6 link-local, multicast and broadcast addresses are always blocked.
+//! 2. Unspecified, loopback, IPv6 link-local, multicast and broadcast addresses are always blocked. So are the [`DummyAddresses`],
+//!    which stand for the clients of published ports.
 //! 3. IPv4 link-local addresses and other cloud metadata addresses are blocked, unless the network's allow list names them
 //!    specifically.
 //! 4. The subnets of all networks on this host and in the cluster are always blocked, including the sender's own. Containers in
@@ -29,6 +30,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 
+use super::clients::DummyAddresses;
 use crate::drops::DropReason;
 use crate::tables::{Egress, EntryPoint, Network, Outside, Side, Tables, is_metadata};
 
@@ -147,7 +149,7 @@ impl Outside {
     /// Rejects reserved addresses, metadata addresses that are not allowed, and addresses in the subnet of any network.
     fn check_place(&self, egress: &Egress, address: IpAddr) -> Result<(), DropReason> {
         let is_open = || egress.metadata.contains(address);
-        if is_reserved(address) {
+        if is_reserved(address) || DummyAddresses::all().contains(&address) {
             return Err(DropReason::EgressReserved);
         }
         if is_metadata(address) && !is_open() {

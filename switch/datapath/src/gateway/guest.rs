@@ -8,7 +8,7 @@
 //! | Request | Reply | Disabled by |
 //! | --- | --- | --- |
 //! | DHCP | address, routes, DNS server, names and MTU | `vswitch.servers=dhcp` |
-//! | router solicitation | default route, on-link prefix and MTU | `vswitch.servers=router` |
+//! | router solicitation | default route, route to the dummy address, on-link prefix and MTU | `vswitch.servers=router` |
 //! | DHCPv6 | address, DNS server and names | `vswitch.servers=dhcp` |
 //! | neighbor solicitation or ping for the gateway's link-local address | as for the gateway's other addresses | |
 //!
@@ -21,11 +21,12 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use smoltcp::wire::{
-    Icmpv6Repr, NdiscPrefixInfoFlags, NdiscPrefixInformation, NdiscRepr, NdiscRouterFlags, RawHardwareAddress,
+    Icmpv6Packet, Icmpv6Repr, Ipv6Packet, NdiscPrefixInfoFlags, NdiscPrefixInformation, NdiscRepr,
+    NdiscRouterFlags, RawHardwareAddress,
 };
 use vswitch_proto::id::{MacAddr, PortId};
 use vswitch_proto::wire::neighbor::solicited;
-use vswitch_proto::wire::vnet_hdr;
+use vswitch_proto::wire::{ethernet, vnet_hdr};
 
 use super::udp::{self, Datagram, Ports};
 use super::{ALL_NODES, NDISC_HOP_LIMIT, answer_ipv6, emit_icmpv6, hardware};
@@ -39,8 +40,12 @@ mod dhcpv6;
 
 /// Time between unsolicited router advertisements.
 pub const ADVERTISEMENT_INTERVAL: Duration = Duration::from_secs(300);
-/// Length of a router advertisement, including the virtio-net, Ethernet and IPv6 headers.
-pub const ADVERTISEMENT_BYTES: usize = 130;
+/// Maximum length of a router advertisement, including the virtio-net, Ethernet and IPv6 headers.
+pub const ADVERTISEMENT_BYTES: usize = 130 + ROUTE_OPTION_BYTES;
+
+/// Type and length of a route information option with a whole address (RFC 4191 section 2.3).
+const ROUTE_OPTION: u8 = 24;
+const ROUTE_OPTION_BYTES: usize = 24;
 /// Maximum length of a DHCP or DHCPv6 reply, including all headers.
 pub(crate) const REPLY_BYTES_MAX: usize = udp::HEADERS_MAX + MESSAGE_BYTES_MAX;
 
@@ -190,7 +195,33 @@ impl<'t> Client<'t> {
         });
 
         // The unicast MAC address keeps the advertisement from hosts that are bridged behind the guest (RFC 6085).
-        emit_icmpv6(&self.link_local_gateway(), self.port.mac, ALL_NODES, NDISC_HOP_LIMIT, &message, reply)
+        let length = emit_icmpv6(
+            &self.link_local_gateway(),
+            self.port.mac,
+            ALL_NODES,
+            NDISC_HOP_LIMIT,
+            &message,
+            reply,
+        )?;
+        match self.guest.dummy_routes.iter().find(|dummy| dummy.is_ipv6()) {
+            Some(IpAddr::V6(dummy)) => self.append_route(*dummy, reply, length),
+            _ => Some(length),
+        }
+    }
+
+    /// Adds a route to one address to the router advertisement that fills the first `length` bytes of `reply`. Returns the new length.
+    fn append_route(&self, destination: Ipv6Addr, reply: &mut [u8], length: usize) -> Option<usize> {
+        let reply = reply.get_mut(..length + ROUTE_OPTION_BYTES)?;
+        let option = &mut reply[length..];
+        option[..4].copy_from_slice(&[ROUTE_OPTION, (ROUTE_OPTION_BYTES / 8) as u8, 128, 0]);
+        option[4..8].copy_from_slice(&(ROUTER_LIFETIME.as_secs() as u32).to_be_bytes());
+        option[8..].copy_from_slice(&destination.octets());
+
+        let mut packet =
+            Ipv6Packet::new_unchecked(&mut reply[vnet_hdr::HEADER_BYTES + ethernet::HEADER_BYTES..]);
+        packet.set_payload_len(packet.payload_len() + ROUTE_OPTION_BYTES as u16);
+        Icmpv6Packet::new_unchecked(packet.payload_mut()).fill_checksum(&self.link_local(), &ALL_NODES);
+        Some(reply.len())
     }
 
     /// Writes a UDP datagram with a complete checksum, because DHCP clients that read from packet sockets verify it.

@@ -14,7 +14,7 @@ use crate::{Network, Uplink, gateway_mac};
 use members::{add_members, changed_members, remove_members};
 use vswitch_datapath::tables::{self, Lan, Map, Names, Overlay, Role};
 
-mod detours;
+pub(super) mod detours;
 mod guests;
 mod members;
 mod partitions;
@@ -40,6 +40,7 @@ pub(super) fn update(old: View<'_>, new: View<'_>, known: &Tables, settings: &Se
         labs: known.labs.clone(),
         guests: known.guests.clone(),
         detours: known.detours.clone(),
+        second_targets: known.second_targets.clone(),
         partitions: known.partitions.clone(),
         ready_replicas: new.ready_ports().collect(),
         vteps: peers().map(|node| node.info.vtep).collect(),

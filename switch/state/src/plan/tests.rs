@@ -22,6 +22,7 @@ struct Host {
     /// The ports that dead interfaces had. Their default routes are not modeled.
     dead: BTreeSet<PortId>,
     routes: BTreeMap<ContainerId, BTreeSet<(String, IpAddr)>>,
+    dummy_routes: BTreeMap<ContainerId, Vec<DummyRoute>>,
     files: BTreeMap<ContainerId, String>,
     published: BTreeMap<ContainerId, (PortId, Vec<PublishedPort>)>,
 }
@@ -46,6 +47,9 @@ impl Host {
                     let routes = routes.iter().map(|r| (r.interface.clone(), r.gateway)).collect();
                     self.routes.insert(*container, routes);
                 }
+                Action::SetDummyRoutes { container, routes } => {
+                    self.dummy_routes.insert(*container, routes.clone());
+                }
                 Action::SetLink { port, link, .. } => {
                     let mut interfaces = self.interfaces.values_mut();
                     let changed = interfaces.find(|interface| interface.port == *port);
@@ -68,6 +72,10 @@ impl Host {
         }
         let has_interface = |port| self.interfaces.values().any(|interface| interface.port == port);
         assert!(self.published.values().all(|(port, _)| has_interface(*port)), "a port leads nowhere");
+        self.dummy_routes.retain(|_, routes| {
+            routes.retain(|route| has_interface(route.port));
+            !routes.is_empty()
+        });
         self.routes.retain(|_, routes| !routes.is_empty());
         for (container, routes) in &self.routes {
             for (via, _) in routes {
@@ -132,6 +140,7 @@ fn kinds(actions: &[Action]) -> Vec<&'static str> {
         Action::Attach(_) => "attach",
         Action::Detach(_) => "detach",
         Action::SetRoutes { .. } => "routes",
+        Action::SetDummyRoutes { .. } => "dummy routes",
         Action::SetLink { .. } => "link",
         Action::WriteHosts { .. } => "hosts",
         Action::Publish { .. } => "publish",

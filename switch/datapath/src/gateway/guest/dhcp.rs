@@ -116,6 +116,11 @@ impl Writer {
             (IpNet::V4(prefix), IpAddr::V4(router)) if router != address => Some((prefix, router)),
             _ => None,
         });
+        let dummies = client.guest.dummy_routes.iter().filter_map(|dummy| match *dummy {
+            IpAddr::V4(dummy) => Some((Ipv4Net::from(dummy), gateway)),
+            IpAddr::V6(_) => None,
+        });
+        let routes = dummies.chain(routes);
         if routes.clone().next().is_some() {
             // A client that gets classless routes ignores the router option, so the default route must be among them.
             self.routes(default_route.into_iter().chain(routes));

@@ -169,7 +169,7 @@ impl ClientChoice {
         cx: &Context<'_>,
     ) {
         let is_paused = self.paused_until.is_some_and(|until| cx.now < until);
-        // If the container has no address in this IP family, clients must be proxied from the gateway's address.
+        // If the container has no address in this IP family, clients must be proxied from another address.
         let is_ipv4 = tuple.remote.is_some_and(|listens_at| listens_at.is_ipv4());
         let has_address = cx
             .tables

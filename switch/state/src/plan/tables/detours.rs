@@ -1,5 +1,5 @@
 //! Finds the addresses that a container does not route through a port's gateway. A client of a published port that has such an
-//! address appears to the container under the gateway's address, because replies would not reach it otherwise.
+//! address appears to the container under a dummy address, because replies would not reach it otherwise.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
@@ -7,36 +7,54 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use vswitch_proto::id::PortId;
 
-use super::super::{routes, static_routes};
-use super::View;
+use super::super::{dummy_routes, routes, static_routes};
+use super::{Tables, View};
 use crate::{Container, Interface, Network, Uplink};
-use vswitch_datapath::tables::{Map, Prefixes};
+use vswitch_datapath::tables::Prefixes;
 
 /// Sets the entries of all ports in one network namespace.
-pub(super) fn set(view: View<'_>, group: &[&Container], detours: &mut Map<PortId, Arc<Prefixes>>) {
+pub(super) fn set(view: View<'_>, group: &[&Container], tables: &mut Tables) {
+    for container in group {
+        let second_target = dummy_routes::second_target(view, group, container);
+        for (port, prefixes) in of_container(view, group, container) {
+            if prefixes.is_empty() {
+                tables.detours.remove(&port);
+            } else {
+                tables.detours.insert(port, Arc::new(prefixes));
+            }
+
+            if second_target == Some(port) {
+                tables.second_targets.insert(port);
+            } else {
+                tables.second_targets.remove(&port);
+            }
+        }
+    }
+}
+
+/// Returns the detours of each port of a container. `group` lists all containers in its network namespace.
+pub(in crate::plan) fn of_container(
+    view: View<'_>,
+    group: &[&Container],
+    container: &Container,
+) -> Vec<(PortId, Prefixes)> {
     let endpoints = group.iter().flat_map(|container| view.local.endpoints_of(&container.id));
     let members =
         endpoints.filter_map(|endpoint| Some((view.member(endpoint)?, view.network(&endpoint.network)?)));
     let members: Vec<(&Interface, &Network)> = members.collect();
+    let defaults = routes(view, &container.id);
 
-    for container in group {
-        let defaults = routes(view, &container.id);
-        for (_, interface) in view.interfaces_of(&container.id) {
-            let elsewhere = defaults.iter().filter(|route| route.interface != interface.name());
-            let elsewhere = elsewhere.map(|route| everything(route.gateway.is_ipv6()));
-            let of_networks = members
-                .iter()
-                .flat_map(|(member, network)| reached(view, member, network, member.port == interface.port));
-            let prefixes: Prefixes =
-                elsewhere.chain(foreign_routes(view, container)).chain(of_networks).collect();
-
-            if prefixes.is_empty() {
-                detours.remove(&interface.port);
-            } else {
-                detours.insert(interface.port, Arc::new(prefixes));
-            }
-        }
+    let mut detours = Vec::new();
+    for (_, interface) in view.interfaces_of(&container.id) {
+        let elsewhere = defaults.iter().filter(|route| route.interface != interface.name());
+        let elsewhere = elsewhere.map(|route| everything(route.gateway.is_ipv6()));
+        let of_networks = members
+            .iter()
+            .flat_map(|(member, network)| reached(view, member, network, member.port == interface.port));
+        let prefixes = elsewhere.chain(foreign_routes(view, container)).chain(of_networks);
+        detours.push((interface.port, prefixes.collect()));
     }
+    detours
 }
 
 /// Returns the prefixes that a container may route through the networks of other drivers.

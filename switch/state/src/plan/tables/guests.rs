@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use vswitch_proto::id::{NetworkId, PortId};
 
-use super::super::routes;
+use super::super::{dummy_routes, routes};
 use super::View;
 use crate::Container;
 use vswitch_datapath::tables::{Guest, Map, Prefixes};
@@ -16,7 +16,9 @@ pub(super) fn set(view: View<'_>, container: &Container, guests: &mut Map<PortId
     }
 
     let routes = routes(view, &container.id);
+    let dummies = dummy_routes::needed(view, container);
     for (endpoint, interface) in view.interfaces_of(&container.id) {
+        let own_dummies = dummies.iter().filter(|route| route.port == interface.port);
         let name = interface.name();
         let has_default =
             |v6| routes.iter().any(|route| route.interface == name && route.gateway.is_ipv6() == v6);
@@ -24,6 +26,7 @@ pub(super) fn set(view: View<'_>, container: &Container, guests: &mut Map<PortId
             host_name: container.hostname().into(),
             has_default_ipv4: has_default(false),
             has_default_ipv6: has_default(true),
+            dummy_routes: own_dummies.map(|route| route.destination).collect(),
             encrypted_subnets: encrypted_subnets(view, container, &endpoint.network),
         };
         guests.insert(interface.port, Arc::new(guest));

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use vswitch_proto::id::{ContainerId, NetworkId, PortId};
 
-use super::super::changed_interfaces;
+use super::super::{changed_interfaces, sandbox};
 use super::{Tables, View, detours, guests};
 use crate::lab_names::{changed_labs, lab_names, lab_of, lowercase, nodes};
 use crate::names::is_own_gateway;
@@ -16,13 +16,13 @@ use vswitch_datapath::tables::{Map, Resolver};
 /// Updates the resolver settings of the containers that changed, or of all containers if there are no tables yet. The DHCP
 /// settings of virtual machines and the ports' detours depend on the same changes, so they are updated here too.
 pub(super) fn update(old: View<'_>, new: View<'_>, is_first: bool, tables: &mut Tables) {
-    let Tables { resolvers, guests, detours, .. } = tables;
     let mut touched: BTreeSet<ContainerId> = BTreeSet::new();
     for (before, after) in changed_interfaces(old, new) {
         if let Some((_, interface)) = before {
-            resolvers.remove(&interface.port);
-            guests.remove(&interface.port);
-            detours.remove(&interface.port);
+            tables.resolvers.remove(&interface.port);
+            tables.guests.remove(&interface.port);
+            tables.detours.remove(&interface.port);
+            tables.second_targets.remove(&interface.port);
         }
         touched.extend(before.or(after).map(|(endpoint, _)| endpoint.container));
     }
@@ -47,9 +47,9 @@ pub(super) fn update(old: View<'_>, new: View<'_>, is_first: bool, tables: &mut 
     let sandboxes: BTreeSet<&str> = either.flatten().filter_map(sandbox).collect();
     let alone = touched.iter().filter_map(|id| new.local.container(id)).filter(|c| sandbox(c).is_none());
     for container in alone {
-        set(new, &[container], &with_others, resolvers);
-        guests::set(new, container, guests);
-        detours::set(new, &[container], detours);
+        set(new, &[container], &with_others, &mut tables.resolvers);
+        guests::set(new, container, &mut tables.guests);
+        detours::set(new, &[container], tables);
     }
 
     // A Docker container is stored as one entry per network, so group the entries by network namespace.
@@ -65,8 +65,8 @@ pub(super) fn update(old: View<'_>, new: View<'_>, is_first: bool, tables: &mut 
     }
 
     for group in groups.values() {
-        set(new, group, &with_others, resolvers);
-        detours::set(new, group, detours);
+        set(new, group, &with_others, &mut tables.resolvers);
+        detours::set(new, group, tables);
     }
 }
 
@@ -100,11 +100,6 @@ pub(super) fn update_labs(old: View<'_>, new: View<'_>, is_first: bool, tables: 
             tables.labs.remove(lab);
         }
     }
-}
-
-/// Returns the path of the network namespace into which a container runtime has moved the endpoint.
-fn sandbox(container: &Container) -> Option<&str> {
-    container.owner()?.sandbox.as_deref()
 }
 
 /// Sets the resolver settings of all ports in one network namespace. `with_others` is [`View::docker_networks_with_others`].
