@@ -23,6 +23,8 @@ mod client_addresses;
 pub mod cluster_ports;
 #[path = "command_line.rs"]
 mod command_line;
+#[path = "external_names.rs"]
+mod external_names;
 #[path = "faults.rs"]
 mod faults;
 #[path = "guide.rs"]

@@ -1,6 +1,7 @@
 //! Lets Docker's containers resolve the names that Docker does not know (ADR 51).
 //!
-//! A container gets a [`proxy`] while it is in a shared network, or in a network with containers that are not Docker's.
+//! A container gets a [`proxy`] while it is in a shared network, or in a network with containers that are not Docker's. It also gets one
+//! if Docker would resolve external names for it although its vswitch networks have no [`outbound`] access.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,6 +19,7 @@ use search::{Ambiguity, Directory, Endpoint};
 use vswitch_state::View;
 use vswitch_sys::lock;
 
+mod outbound;
 pub(super) mod proxy;
 mod replicas;
 mod resolver;
@@ -85,7 +87,11 @@ impl DockerDns {
 
             let attempts = wanted.into_iter().filter_map(|(path, endpoints)| {
                 let client = clients.entry(path.into()).or_insert_with(|| Client {
-                    resolver: Arc::new(Resolver::new(Arc::clone(&dns.daemon), dns.directory.subscribe())),
+                    resolver: Arc::new(Resolver::new(
+                        Arc::clone(&dns.daemon),
+                        Arc::clone(&dns.namespaces),
+                        dns.directory.subscribe(),
+                    )),
                     since: now,
                     next_attempt: now,
                     status: Status::NoNamespace,
@@ -140,18 +146,24 @@ impl DockerDns {
         self.with_clients(|dns, clients| {
             let state = dns.daemon.state();
             let mut failed = clients.values().filter_map(|client| match &client.status {
-                Status::Failed(error) => Some((&state.container(&client.resolver.first_endpoint())?.name, error)),
+                Status::Failed(error) => Some((client, &state.container(&client.resolver.first_endpoint())?.name, error)),
                 Status::NoNamespace | Status::Running(_) => None,
             });
 
-            let (name, error) = failed.next()?;
+            let (client, name, error) = failed.next()?;
             let others = match failed.count() {
                 0 => String::new(),
                 more => format!(" and {more} more"),
             };
 
+            let effect = if outbound::is_off(dns.daemon.snapshot().view(), &client.resolver.endpoints()) {
+                "may resolve external names despite vswitch.egress=off, but no names on other hosts"
+            } else {
+                "may not resolve names on other hosts"
+            };
+
             Some(format!(
-                "Docker container {name}{others} may not resolve names on other hosts, because vswitchd cannot redirect DNS \
+                "Docker container {name}{others} {effect}, because vswitchd cannot redirect DNS \
                  queries there: {error}; this needs nftables and Linux 5.12, or else give the network's gateway to --dns"
             ))
         })
@@ -217,6 +229,8 @@ fn wanted(view: View<'_>) -> BTreeMap<&str, Vec<Endpoint>> {
             wanted.entry(path).or_default().push(endpoint);
         }
     }
-    wanted.retain(|_, endpoints| endpoints.iter().any(|endpoint| endpoint.has_others));
+    wanted.retain(|_, endpoints| {
+        endpoints.iter().any(|endpoint| endpoint.has_others) || outbound::is_off(view, endpoints)
+    });
     wanted
 }

@@ -1,5 +1,6 @@
 //! Answers the queries of one Docker container.
 
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -8,9 +9,11 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use vswitch_proto::id::ContainerId;
 
+use super::outbound::{self, Networks};
 use super::proxy::Response;
 use super::replicas::{self, Pings};
 use super::search::{Directory, Endpoint, SearchList};
+use crate::host::namespaces::Namespaces;
 use crate::shared::Daemon;
 use vswitch_datapath::forward::{EntryPoint, Ingress};
 use vswitch_datapath::gateway::dns::{self, Answer, Query, Scope, Server};
@@ -24,6 +27,7 @@ const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub struct Resolver {
     daemon: Arc<Daemon>,
+    namespaces: Arc<Namespaces>,
     directory: watch::Receiver<Arc<Directory>>,
     /// The container's vswitch endpoints, of which there is at least one.
     endpoints: Mutex<Vec<Endpoint>>,
@@ -33,9 +37,14 @@ pub struct Resolver {
 }
 
 impl Resolver {
-    pub fn new(daemon: Arc<Daemon>, directory: watch::Receiver<Arc<Directory>>) -> Resolver {
+    pub fn new(
+        daemon: Arc<Daemon>,
+        namespaces: Arc<Namespaces>,
+        directory: watch::Receiver<Arc<Directory>>,
+    ) -> Resolver {
         Resolver {
             daemon,
+            namespaces,
             directory,
             endpoints: Mutex::default(),
             has_timed_out: AtomicBool::new(false),
@@ -49,6 +58,10 @@ impl Resolver {
             *endpoints = new;
             self.has_timed_out.store(false, Ordering::Relaxed);
         }
+    }
+
+    pub fn endpoints(&self) -> Vec<Endpoint> {
+        lock(&self.endpoints).clone()
     }
 
     pub fn first_endpoint(&self) -> ContainerId {
@@ -77,6 +90,67 @@ impl Resolver {
             }
         }
 
+        if let Some(response) = self.answer(query).await {
+            return Some(response);
+        }
+        if self.may_ask_docker(query).await {
+            return None;
+        }
+        Some(Response { message: outbound::denial(query), unconfirmed: None })
+    }
+
+    /// Whether Docker's resolver may get a query. It may not if it would forward the query for a container without outbound access.
+    async fn may_ask_docker(&self, query: Query<'_>) -> bool {
+        let endpoints = self.endpoints();
+        let seen = self.daemon.snapshot();
+        if !outbound::is_off(seen.view(), &endpoints) {
+            return true;
+        }
+
+        let directory = Arc::clone(&self.directory.borrow());
+        let is_described = directory.describes(&endpoints);
+        let networks = Networks::new(&directory, &endpoints);
+        if networks.have_way_out() || (!is_described && self.has_foreign_interface().await) {
+            return true;
+        }
+
+        let Some(name) = dns::query_name(query.message) else { return false };
+        if let Some(address) = dns::reverse_address(&name.to_ascii_lowercase()) {
+            return networks.has_foreign_address(address) || is_of_docker(&seen.local, address);
+        }
+        if self.is_known_to_docker(&name) || networks.may_be_foreign(&name) {
+            return true;
+        }
+
+        // Docker's API is unavailable while it starts containers at boot, and the names of their services must work.
+        if !is_described {
+            return !name.contains('.');
+        }
+
+        let neighbors = outbound::new_neighbors(seen.view(), &endpoints);
+        let mut latest = self.directory.clone();
+        _ = timeout(DESCRIPTION_TIMEOUT, latest.wait_for(|directory| directory.describes(&neighbors))).await;
+        self.is_known_to_docker(&name)
+    }
+
+    fn is_known_to_docker(&self, name: &str) -> bool {
+        let directory = Arc::clone(&self.directory.borrow());
+        let tables = self.daemon.dataplane.tables();
+        self.search_list(&directory, &self.daemon.state(), &tables).is_known_to_docker(name)
+    }
+
+    /// Whether the container has an interface of another driver, or its interfaces cannot be read.
+    async fn has_foreign_interface(&self) -> bool {
+        let state = self.daemon.state();
+        let Some(container) = state.container(&self.first_endpoint()) else { return true };
+        match self.namespaces.of(container).interfaces().await {
+            Ok(interfaces) => outbound::has_foreign_interface(&interfaces),
+            Err(_) => true,
+        }
+    }
+
+    /// Returns the response to a query for one of vswitch's names.
+    async fn answer(&self, query: Query<'_>) -> Option<Response> {
         let directory = Arc::clone(&self.directory.borrow());
         let state = self.daemon.state();
         let tables = self.daemon.dataplane.tables();
@@ -88,10 +162,10 @@ impl Resolver {
         let names = match dns::reverse_address(&name.to_ascii_lowercase()) {
             Some(address) => {
                 // Docker knows the name of a new container before vswitchd does.
-                let own =
-                    state.docker_endpoints().flat_map(|(container, _)| state.endpoints_of(&container.id));
-                let mut own = own.flat_map(|endpoint| &endpoint.interface).flat_map(Interface::addresses);
-                (!own.any(|ip| ip == address)).then(|| list.records())?
+                if is_of_docker(&state, address) {
+                    return None;
+                }
+                list.records()
             }
             None => {
                 let found = list.find(&name)?;
@@ -123,4 +197,10 @@ impl Resolver {
             Answer::Foreign { .. } => None,
         }
     }
+}
+
+/// Whether a Docker container on this host has an address in a vswitch network.
+fn is_of_docker(state: &State, address: IpAddr) -> bool {
+    let endpoints = state.docker_endpoints().flat_map(|(container, _)| state.endpoints_of(&container.id));
+    endpoints.flat_map(|endpoint| &endpoint.interface).flat_map(Interface::addresses).any(|ip| ip == address)
 }

@@ -8,6 +8,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use vswitch_datapath::tables::Names;
 use vswitch_proto::id::ContainerId;
 
@@ -24,6 +25,16 @@ pub struct Member {
     pub links: BTreeMap<String, String>,
     /// The container's name and aliases in the network.
     pub names: Vec<String>,
+    pub is_internal: bool,
+    pub subnets: Vec<IpNet>,
+    /// The container's `--dns` servers.
+    pub name_servers: Vec<IpAddr>,
+}
+
+impl Member {
+    pub fn is_in_subnet(&self, address: IpAddr) -> bool {
+        self.subnets.iter().any(|subnet| subnet.contains(&address))
+    }
 }
 
 /// The containers of this host that have each name in one network.
@@ -121,6 +132,15 @@ impl Directory {
         endpoints.iter().all(|endpoint| self.members.contains_key(&endpoint.id))
     }
 
+    /// Returns all endpoints, of any driver, of the container that has these vswitch endpoints.
+    pub fn members_beside(
+        &self,
+        endpoints: &[Endpoint],
+    ) -> impl Iterator<Item = (&ContainerId, &Member)> + use<'_> {
+        let container = endpoints.iter().find_map(|endpoint| Some(self.members.get(&endpoint.id)?.container));
+        self.members.iter().filter(move |(_, member)| Some(member.container) == container)
+    }
+
     /// Returns the search list of the container that has these vswitch endpoints.
     pub fn search_list<'a>(
         &'a self,
@@ -155,9 +175,8 @@ impl<'a> SearchList<'a> {
     /// Looks up a name. Returns `None` if the name is for Docker's resolver.
     pub fn find(&self, asked: &str) -> Option<Found> {
         let name = &*asked.to_ascii_lowercase();
-        let qualified = name.rmatch_indices('.').map(|(at, _)| (&name[..at], &name[at + 1..]));
         let mut stopped = None;
-        for (host, domain) in [(name, "")].into_iter().chain(qualified) {
+        for (host, domain) in readings(name) {
             let networks = self.0.iter().filter(|network| domain.is_empty() || network.has_domain(domain));
             let link = |network: &Searched<'a>| network.link(&asked[..host.len()]);
             let linked = networks.clone().filter_map(|network| Some((network, link(network)?)));
@@ -187,6 +206,17 @@ impl<'a> SearchList<'a> {
             }
         }
         stopped
+    }
+
+    /// Whether Docker's resolver has a name, as that of a link or of a container on this host.
+    pub fn is_known_to_docker(&self, asked: &str) -> bool {
+        let name = asked.to_ascii_lowercase();
+        readings(&name).any(|(host, domain)| {
+            let mut networks =
+                self.0.iter().filter(|network| domain.is_empty() || network.has_domain(domain));
+            networks
+                .any(|network| network.local(network.link(&asked[..host.len()]).unwrap_or(host)).is_some())
+        })
     }
 
     /// Returns the ambiguous names that vswitch answers.
@@ -268,6 +298,12 @@ impl<'a> Searched<'a> {
         };
         self.addresses(name, "").into_iter().flatten().filter_map(owner).collect()
     }
+}
+
+/// Returns each way to split a name into a container's name and a network's name, starting with no network.
+fn readings(name: &str) -> impl Iterator<Item = (&str, &str)> {
+    let qualified = name.rmatch_indices('.').map(|(at, _)| (&name[..at], &name[at + 1..]));
+    [(name, "")].into_iter().chain(qualified)
 }
 
 /// Whether a name belongs in [`Names::aliases`].

@@ -89,6 +89,8 @@ pub struct EngineInventory {
     pub services: BTreeMap<ContainerId, ComposeService>,
     /// The project of each network that Compose has created.
     pub projects: BTreeMap<NetworkId, String>,
+    /// The names of the internal networks, in lowercase.
+    pub internal_networks: BTreeSet<String>,
 }
 
 #[derive(Debug, Clone)]
@@ -221,6 +223,9 @@ impl EngineClient {
     ) -> Result<EngineInventory, EngineError> {
         let mut inventory = EngineInventory::default();
         for network in self.json::<Vec<ListedNetwork>>("/networks").await? {
+            if network.is_internal {
+                inventory.internal_networks.insert(network.name.to_lowercase());
+            }
             if let Ok(id) = network.id.parse() {
                 inventory.networks.insert(id, network.checked());
                 if let Some(project) = network.labels.and_then(|labels| labels.project) {
@@ -252,7 +257,8 @@ impl EngineClient {
                         }
 
                         let settings = inspected.network_settings.unwrap_or_default();
-                        inventory.inspected.extend(settings.members(id, &name));
+                        let name_servers = inspected.host_config.unwrap_or_default().name_servers();
+                        inventory.inspected.extend(settings.members(id, &name, &name_servers));
                         networks = settings.checked(id, &name);
                         // The aliases were requested, so a missing list means that there are none.
                         networks
@@ -423,6 +429,8 @@ struct ListedNetwork {
     name: String,
     #[serde(rename = "IPAM", default)]
     ipam: Option<Ipam>,
+    #[serde(rename = "Internal", default)]
+    is_internal: bool,
     #[serde(rename = "Labels", default)]
     labels: Option<Labels>,
 }
@@ -535,6 +543,19 @@ impl Labels {
 struct InspectedContainer {
     network_settings: Option<Settings>,
     state: Option<ProcessState>,
+    host_config: Option<HostConfig>,
+}
+
+#[derive(Deserialize, Default)]
+struct HostConfig {
+    #[serde(rename = "Dns", default)]
+    dns: Option<Vec<String>>,
+}
+
+impl HostConfig {
+    fn name_servers(&self) -> Vec<IpAddr> {
+        self.dns.iter().flatten().filter_map(|server| server.parse().ok()).collect()
+    }
 }
 
 #[derive(Deserialize)]
@@ -584,6 +605,10 @@ struct Attached {
     ipv4: String,
     #[serde(rename = "GlobalIPv6Address", default)]
     ipv6: String,
+    #[serde(rename = "IPPrefixLen", default)]
+    ipv4_prefix_len: u8,
+    #[serde(rename = "GlobalIPv6PrefixLen", default)]
+    ipv6_prefix_len: u8,
     #[serde(rename = "Gateway", default)]
     ipv4_gateway: String,
     #[serde(rename = "IPv6Gateway", default)]
@@ -599,8 +624,20 @@ struct Attached {
     requested: serde_json::Value,
 }
 
+impl Attached {
+    fn subnets(&self) -> Vec<IpNet> {
+        let addresses = [(&self.ipv4, self.ipv4_prefix_len), (&self.ipv6, self.ipv6_prefix_len)];
+        addresses.into_iter().filter_map(|(ip, length)| IpNet::new(ip.parse().ok()?, length).ok()).collect()
+    }
+}
+
 impl Settings {
-    fn members(&self, container: ContainerId, name: &Option<Name>) -> Vec<(EndpointId, search::Member)> {
+    fn members(
+        &self,
+        container: ContainerId,
+        name: &Option<Name>,
+        name_servers: &[IpAddr],
+    ) -> Vec<(EndpointId, search::Member)> {
         let link = |link: &String| {
             let (target, alias) = link.split_once(':').unwrap_or((link, link));
             Some((alias.rsplit('/').next()?.to_owned(), target.trim_start_matches('/').to_lowercase()))
@@ -617,6 +654,9 @@ impl Settings {
                 gateways: gateways.iter().filter(|gateway| !gateway.is_empty()).count(),
                 links: attached.links.iter().flatten().filter_map(link).collect(),
                 names: aliases.map(|alias| alias.to_lowercase()).collect(),
+                is_internal: false,
+                subnets: attached.subnets(),
+                name_servers: name_servers.into(),
             };
             Some((attached.endpoint.parse().ok()?, member))
         };

@@ -212,10 +212,11 @@ async fn follow(
     Ok(())
 }
 
-/// Adds the current name of each container to its endpoints' DNS settings.
+/// Completes the DNS settings of each endpoint with the current name of its container, and with whether its network is internal.
 fn directory(members: &BTreeMap<EndpointId, Member>, inventory: &EngineInventory) -> Directory {
     let named = members.iter().map(|(endpoint, member)| {
         let mut member = member.clone();
+        member.is_internal = inventory.internal_networks.contains(&member.network);
         member
             .names
             .extend(inventory.endpoints[endpoint].name.iter().map(|name| name.as_str().to_lowercase()));
