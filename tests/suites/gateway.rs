@@ -1,6 +1,7 @@
 //! Outbound traffic and published ports, tested with real hosts, routers and servers.
 
 mod abandoned_attempts;
+mod bridges;
 mod checksums;
 pub mod client_addresses;
 mod clients_in_kernel;

@@ -219,6 +219,9 @@ struct Raw {
     /// Addresses and prefixes that no container may reach through its gateway; can be repeated
     #[arg(long, value_name = "CIDR[,CIDR...]", env = "VSWITCH_EGRESS_DENY", value_delimiter = ',')]
     egress_deny: Option<Vec<Destination>>,
+    /// Addresses and prefixes on Docker's bridges that containers may reach through their gateway; can be repeated
+    #[arg(long, value_name = "CIDR[,CIDR...]", env = "VSWITCH_EGRESS_ALLOW", value_delimiter = ',')]
+    egress_allow: Option<Vec<Destination>>,
     /// Seconds after which an inactive learned MAC address expires [default: 300]
     #[arg(long, value_name = "S", env = "VSWITCH_FDB_AGEING_S")]
     fdb_ageing_s: Option<u32>,
@@ -356,6 +359,8 @@ pub struct Config {
     /// Gateway address and prefix length of the default network `bridge`.
     pub bip: Option<IpNet>,
     pub egress_deny: Vec<IpNet>,
+    /// The destinations on Docker's bridges that containers may reach.
+    pub egress_allow: Vec<IpNet>,
     pub fdb_ageing_s: u32,
     pub fdb_capacity: u32,
     /// Maximum number of flooded frames per second on each port, or `None` for no limit.
@@ -514,7 +519,8 @@ impl Config {
             mtu: raw.mtu.unwrap_or(1500),
             default_address_pools: raw.default_address_pool.unwrap_or_default(),
             bip,
-            egress_deny: raw.egress_deny.unwrap_or_default().into_iter().map(|to| to.0).collect(),
+            egress_deny: egress::prefixes(raw.egress_deny),
+            egress_allow: egress::prefixes(raw.egress_allow),
             fdb_ageing_s: raw.fdb_ageing_s.unwrap_or(300),
             fdb_capacity: raw.fdb_capacity.unwrap_or(65_536),
             storm_limit: match raw.storm_limit {
@@ -580,7 +586,7 @@ impl Raw {
         first_given! {
             data_dir, socket, socket_group, node_name, listen, advertise, vtep, vxlan_port, require_encryption,
             underlay_mtu, cluster_store, join_token_file, workers, engine, no_uring, ports, gateway,
-            pin_cpus, poll_us, mtu, default_address_pool, bip, egress_deny, fdb_ageing_s,
+            pin_cpus, poll_us, mtu, default_address_pool, bip, egress_deny, egress_allow, fdb_ageing_s,
             fdb_capacity, storm_limit, no_tso, no_uso, docker_plugin, docker_host, docker_grace_s,
             no_udp_gso, no_udp_gro, no_coalesce, metrics_listen, log_format, log_level, no_cluster_ports,
             no_dns_proxy, allow_unencrypted

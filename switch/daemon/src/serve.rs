@@ -328,6 +328,8 @@ fn start_keepers(keepers: &mut JoinSet<()>, control: &Control, vitals: &Vitals) 
     let routes =
         crate::host::foreign_routes::keep(Arc::clone(&control.daemon), Arc::clone(&control.host.namespaces));
     keepers.spawn(vitals.clone().watch("the task that reads the routes of containers", routes));
+    let blocked = crate::host::docker_bridges::report(Arc::clone(&control.daemon));
+    keepers.spawn(vitals.clone().watch("the task that reports packets for Docker's bridges", blocked));
     let overlaps = overlaps::keep(control.clone());
     keepers.spawn(vitals.clone().watch("the task that tracks this host's routes", overlaps));
 }

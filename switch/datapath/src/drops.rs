@@ -91,6 +91,10 @@ drop_reasons! {
     /// The packet was sent through the gateway to a container, either in another network or in the sender's own network.
     EgressIsolated = "egress_isolated":
         "Connect both containers to the same network, or publish a port of the destination container.",
+    /// The destination is on one of Docker's bridges, which Docker isolates from other networks.
+    EgressDockerBridge = "egress_docker_bridge":
+        "Publish a port of the destination container and connect to the host's address, or list the bridge's subnet in \
+         `egress-allow` in the configuration file of vswitchd.",
     /// The destination is always blocked for containers: a loopback or multicast address, a dummy address such as 192.0.0.8, or a
     /// port that vswitchd itself uses.
     EgressReserved = "egress_reserved":
@@ -239,8 +243,13 @@ drop_reasons! {
 impl DropReason {
     /// Returns whether this reason means that a new outbound flow was refused, either by the egress policy or by the flow limit.
     pub fn refuses_flow(self) -> bool {
-        use DropReason::{EgressDenied, EgressFlows, EgressIsolated, EgressOff, EgressReserved};
-        matches!(self, EgressOff | EgressDenied | EgressIsolated | EgressReserved | EgressFlows)
+        use DropReason::{
+            EgressDenied, EgressDockerBridge, EgressFlows, EgressIsolated, EgressOff, EgressReserved,
+        };
+        matches!(
+            self,
+            EgressOff | EgressDenied | EgressIsolated | EgressDockerBridge | EgressReserved | EgressFlows
+        )
     }
 }
 

@@ -9,16 +9,19 @@ use netlink_packet_route::address::{
     AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressScope,
 };
 use netlink_packet_route::link::{LinkAttribute, LinkInfo, LinkLayerType, LinkMessage};
-use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteNextHopAttribute, RouteType};
+use netlink_packet_route::route::{
+    RouteAttribute, RouteMessage, RouteNextHopAttribute, RouteProtocol, RouteType,
+};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rtnetlink::MulticastGroup;
 use rtnetlink::packet_core::NetlinkPayload;
 use rtnetlink::sys::TokioSocket;
 use tokio_stream::{Stream, StreamExt};
 
+use super::docker_bridges::{self, BridgeRoute};
 use super::{
     Lenient, Link, NetlinkError, RT_TABLE_LOCAL, address_of, destination_of, gateway_of, get_links,
-    interface_of, ip_in, link_of, links, list, list_routes, metric_of, visit,
+    interface_of, ip_in, link_of, links, list, list_routes, metric_of, occupied_prefix, visit,
 };
 use vswitch_proto::id::MacAddr;
 use vswitch_sys::netns::NetNs;
@@ -38,6 +41,7 @@ pub struct Addresses {
     pub ipv6: Option<Ipv6Addr>,
     /// Next hops of the IPv6 default routes, in ascending order.
     pub ipv6_routers: Vec<IpAddr>,
+    pub docker_routes: Vec<BridgeRoute>,
 }
 
 /// Reads the addresses of a namespace.
@@ -59,6 +63,8 @@ pub fn addresses(ns: &NetNs) -> Result<Addresses, NetlinkError> {
 
             let defaults = routes.iter().filter(|route| route.header.destination_prefix_length == 0);
             found.ipv6_routers.extend(defaults.flat_map(next_hops).filter(IpAddr::is_ipv6));
+
+            found.docker_routes.extend(docker_bridges::routes(&routes, &links));
 
             let way_out = default_interface(&routes);
             let of_family = assigned.iter().filter(|address| address.header.family == family);
@@ -175,15 +181,22 @@ fn is_physical(link: &LinkMessage) -> bool {
     link.header.link_layer_type != LinkLayerType::Loopback && !link.attributes.iter().any(has_kind)
 }
 
-/// Returns a stream that yields whenever an address of the current namespace changes. Must be called inside a tokio runtime.
+/// Returns a stream that yields whenever an address of the current namespace changes, or the route to its subnet, which appears only
+/// when its interface is up. Must be called inside a tokio runtime.
 pub fn address_changes() -> Result<impl Stream<Item = ()> + Send + Unpin, NetlinkError> {
-    changes(&[MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv6Ifaddr], |_| true)
+    changes(&WAYS, |message| match message {
+        RouteNetlinkMessage::NewRoute(route) | RouteNetlinkMessage::DelRoute(route) => {
+            route.header.protocol == RouteProtocol::Kernel && occupied_prefix(route).is_some()
+        }
+        _ => true,
+    })
 }
 
 /// Returns a stream that yields whenever an address or route is added or removed in the current namespace, which may change what
 /// it can reach. Must be called inside a tokio runtime.
 pub fn way_changes() -> Result<impl Stream<Item = ()> + Send + Unpin, NetlinkError> {
-    changes(&WAYS, |_| false)
+    let mut known = HashSet::new();
+    changes(&WAYS, move |message| changes_way(message, &mut known))
 }
 
 /// Like [`way_changes`], but also yields when a routing rule changes, or when an interface for which `is_used` returns true
@@ -193,10 +206,11 @@ pub fn path_changes(
     is_used: impl Fn(u32) -> bool + Send + Unpin + 'static,
 ) -> Result<impl Stream<Item = ()> + Send + Unpin, NetlinkError> {
     use MulticastGroup::{Ipv4Rule, Ipv6Rule, Link};
+    let mut known = HashSet::new();
     changes(&[&WAYS[..], &[Ipv4Rule, Ipv6Rule, Link]].concat(), move |message| match message {
         RouteNetlinkMessage::NewRule(_) | RouteNetlinkMessage::DelRule(_) => true,
         RouteNetlinkMessage::NewLink(link) | RouteNetlinkMessage::DelLink(link) => is_used(link.header.index),
-        _ => false,
+        _ => changes_way(message, &mut known),
     })
 }
 
@@ -207,22 +221,20 @@ const WAYS: [MulticastGroup; 4] = [
     MulticastGroup::Ipv6Route,
 ];
 
-/// Subscribes to these netlink multicast groups. The returned stream yields when an address or route changes, or when `matters`
-/// returns true for a message.
-fn changes<F: Fn(&RouteNetlinkMessage) -> bool + Send + Unpin + 'static>(
+/// Subscribes to these netlink multicast groups. The returned stream yields when `matters` returns true for a message.
+fn changes<F: FnMut(&RouteNetlinkMessage) -> bool + Send + Unpin + 'static>(
     groups: &[MulticastGroup],
-    matters: F,
+    mut matters: F,
 ) -> Result<impl Stream<Item = ()> + Send + Unpin + use<F>, NetlinkError> {
     let (connection, _, messages) =
         rtnetlink::new_multicast_connection_with_socket::<Lenient<TokioSocket>>(groups)
             .map_err(NetlinkError::Socket)?;
     tokio::spawn(connection);
-    let mut known = HashSet::new();
     Ok(messages.filter_map(move |received| {
         // The connection has failed, so changes may have been lost.
         let Ok((message, _)) = received else { return Some(()) };
         let is_change = match message.payload {
-            NetlinkPayload::InnerMessage(message) => changes_way(&message, &mut known) || matters(&message),
+            NetlinkPayload::InnerMessage(message) => matters(&message),
             // Messages were lost, or could not be decoded.
             NetlinkPayload::Overrun(_) | NetlinkPayload::Error(_) => true,
             _ => false,

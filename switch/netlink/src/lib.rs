@@ -46,6 +46,7 @@ macro_rules! attribute {
 }
 
 mod bypass;
+mod docker_bridges;
 mod firewall;
 mod host;
 mod ipv6;
@@ -65,6 +66,7 @@ mod veth;
 mod vxlan;
 
 pub use bypass::{ALL_DESTINATIONS, routes_bypassing};
+pub use docker_bridges::BridgeRoute;
 pub use firewall::{RuleChanges, rules_apply_to_bridges};
 pub use host::{
     Addresses, Interface, StableAddress, address_changes, addresses, interfaces, path_changes,

@@ -68,7 +68,7 @@ pub use announcements::{Announcement, Left, Moves};
 pub use dummy_routes::DummyRoute;
 pub use external::{External, ends};
 pub use link::{link_settings, rates};
-pub use outside::{Surroundings, outside};
+pub use outside::{DockerBridges, Surroundings, outside};
 pub use tables::tables;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -17,6 +17,8 @@ fn tell_engine(docker: &Docker, story: impl FnOnce(&Docker)) {
     docker.clears();
 }
 
+#[path = "bridges.rs"]
+mod bridges;
 #[path = "client_addresses.rs"]
 mod client_addresses;
 #[path = "cluster_ports.rs"]

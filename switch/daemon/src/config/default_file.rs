@@ -31,6 +31,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("default-address-pool", r#"["base=10.10.0.0/16,size=24"]"#),
     ("bip", r#""10.112.0.1/16""#),
     ("egress-deny", r#"["10.0.0.0/8"]"#),
+    ("egress-allow", r#"["172.18.0.0/16"]"#),
     ("metrics-listen", r#""127.0.0.1:9469""#),
     ("docker-plugin", r#""/run/docker/plugins/vswitch.sock""#),
 ];

@@ -1,4 +1,4 @@
-//! Parsing of `--egress-deny`: destinations that no container may reach.
+//! Parsing of the destinations in `--egress-deny` and `--egress-allow`.
 
 use std::str::FromStr;
 
@@ -8,7 +8,7 @@ use vswitch_proto::address::canonical;
 use vswitch_proto::command::options;
 use vswitch_state::egress;
 
-/// A denied destination: an IP address or a prefix.
+/// A destination: an IP address or a prefix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub(super) struct Destination(pub(super) IpNet);
@@ -20,6 +20,10 @@ impl FromStr for Destination {
         egress::check_no_leading_zeros(text).map_err(|error| error.to_string())?;
         options::prefix(text).map(|prefix| Destination(canonical(prefix))).map_err(|error| error.to_string())
     }
+}
+
+pub(super) fn prefixes(destinations: Option<Vec<Destination>>) -> Vec<IpNet> {
+    destinations.into_iter().flatten().map(|destination| destination.0).collect()
 }
 
 #[cfg(test)]

@@ -11,8 +11,9 @@ use vswitch_proto::api::{Error, ErrorKind, ProblemArea, Severity};
 
 use super::Control;
 use super::reconcile::follow_cluster;
+use crate::host::docker_bridges;
 use crate::shared::waits::{Pauses, Wanted};
-use crate::shared::{Daemon, blocking, error};
+use crate::shared::{Daemon, error};
 use vswitch_netlink::{self as netlink, Addresses, NetlinkError};
 use vswitch_state::plan::Surroundings;
 use vswitch_sys::netns::NetNs;
@@ -26,15 +27,17 @@ const PAUSE: Duration = Duration::from_millis(20);
 
 /// Reads the addresses of this host. Returns whether they have changed.
 pub async fn refresh(daemon: &Arc<Daemon>) -> bool {
-    let found: Result<Addresses, NetlinkError> = blocking(|| {
-        let here = NetNs::current().map_err(|error| NetlinkError::Namespace(std::io::Error::other(error)))?;
-        netlink::addresses(&here)
-    })
-    .await;
+    let found: Result<Surroundings, NetlinkError> = daemon
+        .blocking(|daemon| {
+            let here =
+                NetNs::current().map_err(|error| NetlinkError::Namespace(std::io::Error::other(error)))?;
+            Ok(host_addresses(netlink::addresses(&here)?, daemon))
+        })
+        .await;
 
     let before = daemon.host_addresses();
     let now = match found {
-        Ok(found) => host_addresses(found, daemon),
+        Ok(found) => found,
         // Outdated addresses are better than none.
         Err(_) if !before.host.is_empty() => return false,
         Err(error) => {
@@ -107,6 +110,7 @@ fn host_addresses(found: Addresses, daemon: &Daemon) -> Surroundings {
         ipv6_routers: found.ipv6_routers,
         peers: daemon.cluster.alternate_addresses().values().map(SocketAddr::ip).collect(),
         deny: found.broadcast.into_iter().chain(config.egress_deny.iter().copied()).collect(),
+        docker_bridges: docker_bridges::find(config, &found.docker_routes),
         own_ports: cluster.chain([config.vxlan_port]).chain(metrics).collect(),
         vxlan_port: config.vxlan_port,
     }

@@ -29,6 +29,7 @@ use vswitch_state::{Container, Endpoint, Interface, State};
 use vswitch_sys::lock;
 use vswitch_sys::netns::NetNs;
 
+pub mod docker_bridges;
 pub mod docker_dns;
 pub mod docker_hosts;
 pub mod docker_user;

@@ -248,6 +248,12 @@ pub fn read_resolv_conf(config: &Config) -> String {
     read_host_file(config, FILE)
 }
 
+/// Returns the host's DNS servers, and the upstream servers of its stub resolver, which Docker may give to its containers.
+pub fn of_host_and_stub(config: &Config) -> Vec<IpAddr> {
+    let files = [FILE].into_iter().chain(UPSTREAM_FILES);
+    files.flat_map(|path| listed(&read_host_file(config, path))).map(|server| server.ip()).collect()
+}
+
 /// Reads the host's `hosts(5)` file. An unreadable file counts as empty.
 pub fn read_hosts(config: &Config) -> String {
     read_host_file(config, "/etc/hosts")

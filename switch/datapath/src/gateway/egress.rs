@@ -17,8 +17,10 @@
 //! 6. The ports of vswitchd on this host and on other cluster nodes are always blocked.
 //! 7. Destinations on the host's or the network's deny list are blocked. If there is an allow list, so is everything that it
 //!    omits.
+//! 8. The containers on Docker's bridges are blocked, except port 53 of the host's DNS servers. Docker isolates its bridges with
+//!    rules for forwarded packets, which do not apply to the host's sockets.
 //!
-//! If an IPv6 address embeds an IPv4 address for a translator or tunnel, both addresses must pass.
+//! If an IPv6 address embeds an IPv4 address for a translator or tunnel, both addresses must pass rules 2 to 7.
 //!
 //! # Services on this host
 //! The gateway's address is an alias for this host. A connection to it goes to one of the host's addresses, so it reaches
@@ -26,11 +28,12 @@
 //! loopback addresses, [`ANY_LISTENER`] has the same effect. Networks with [`Egress::loopback`] reach the loopback address
 //! itself.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use ipnet::IpNet;
 
 use super::clients::DummyAddresses;
+use super::dns;
 use crate::drops::DropReason;
 use crate::tables::{Egress, EntryPoint, Network, Outside, Side, Tables, is_metadata};
 
@@ -96,8 +99,16 @@ pub fn reach(
         Some(allow) if !allow.contains(destination) && !allow.contains(address) => {
             Err(DropReason::EgressDenied)
         }
+        _ if outside.is_on_docker_bridge(address, service) => Err(DropReason::EgressDockerBridge),
         _ => Ok(address),
     }
+}
+
+/// Returns whether kernel NAT may carry a container's replies to a client of its published TCP port. A client's address can be
+/// forged, so the egress policy applies. A client on a Docker bridge is exempt, because its SYN must have arrived on that bridge.
+pub fn may_reply(tables: &Tables, network: &Network, client: SocketAddr) -> bool {
+    let reached = reach(tables, network, client.ip(), Service::Tcp(client.port()));
+    reached == Ok(client.ip()) || reached == Err(DropReason::EgressDockerBridge)
 }
 
 /// Returns the source address that a socket must bind to before connecting to `address`, or `None` if no bind is needed. For
@@ -135,6 +146,14 @@ fn is_host(subnet: &IpNet, address: IpAddr) -> bool {
 }
 
 impl Outside {
+    /// Returns whether a destination is blocked because it is on one of Docker's bridges.
+    pub fn is_on_docker_bridge(&self, address: IpAddr, service: Service) -> bool {
+        if !self.docker_bridges.contains(address) || self.is_host(address) {
+            return false;
+        }
+        service.port() != Some(dns::PORT) || !self.docker_name_servers.contains(&address)
+    }
+
     /// Returns the host address that receives a container's connection to the gateway address `own`.
     fn stand_in(&self, own: IpAddr, loopback: bool) -> Result<IpAddr, DropReason> {
         match own {

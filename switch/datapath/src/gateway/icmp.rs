@@ -60,6 +60,7 @@ impl Problem {
             DropReason::EgressOff
             | DropReason::EgressDenied
             | DropReason::EgressIsolated
+            | DropReason::EgressDockerBridge
             | DropReason::EgressReserved => Some(Problem::Prohibited),
             DropReason::EgressUnreachable => Some(Problem::NetUnreachable),
             DropReason::EgressExpired => Some(Problem::Expired),

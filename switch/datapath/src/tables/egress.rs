@@ -57,6 +57,10 @@ pub struct Outside {
     pub subnets: Prefixes,
     /// Destinations that no container may reach.
     pub deny: Prefixes,
+    /// The addresses that the host routes to Docker's bridges, except those that its configuration allows.
+    pub docker_bridges: Prefixes,
+    /// The host's DNS servers among the `docker_bridges`.
+    pub docker_name_servers: Vec<IpAddr>,
     /// All addresses of this host.
     pub host: Prefixes,
     /// The interfaces that connect this host to a network, each as a MAC address and an IP address with its prefix length.

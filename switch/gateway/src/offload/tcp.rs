@@ -25,7 +25,7 @@ use slotmap::Key as _;
 use vswitch_datapath::budget::Cost;
 use vswitch_datapath::frame::headers::PROTOCOL_TCP;
 use vswitch_datapath::frame::packet::Packet;
-use vswitch_datapath::gateway::egress::{Service, reach};
+use vswitch_datapath::gateway::egress::{Service, may_reply, reach};
 use vswitch_datapath::gateway::icmp::Problem;
 use vswitch_datapath::gateway::tcp::segment::{ACK, FIN, PSH, RST, SYN, Segment, Seq, TcpAddresses};
 use vswitch_datapath::gateway::tcp::{CLOSING_MIN, HALF_CLOSED_MAX, IDLE_MAX};
@@ -506,8 +506,14 @@ impl OffloadedConnection {
         let connection @ Connection { remote, .. } = self.translation.connection();
         // The flows of a removed port are closed when the port is detached.
         let Some((_, network)) = cx.tables.port(self.tuple.port) else { return true };
+        let is_reached = if self.is_published() {
+            may_reply(cx.tables, network, *remote)
+        } else {
+            reach(cx.tables, network, remote.ip(), Service::Tcp(remote.port())) == Ok(remote.ip())
+        };
+
         has_same_addresses(connection, cx.tables)
-            && reach(cx.tables, network, remote.ip(), Service::Tcp(remote.port())) == Ok(remote.ip())
+            && is_reached
             && !cx.tables.outside.is_host(remote.ip())
             && kernel.nat.keeps(self.tuple.port)
     }

@@ -26,10 +26,22 @@ pub struct Surroundings {
     /// Addresses of other nodes that the cluster state does not list, such as their public addresses.
     pub peers: Vec<IpAddr>,
     pub deny: Vec<IpNet>,
+    pub docker_bridges: DockerBridges,
     /// TCP and UDP ports that vswitchd itself uses on this host.
     pub own_ports: Vec<u16>,
     /// UDP port that all VXLAN tunnel endpoints use.
     pub vxlan_port: u16,
+}
+
+/// The destinations that this host routes to Docker's bridges.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct DockerBridges {
+    /// The prefixes of the routes.
+    pub routes: Vec<IpNet>,
+    /// The parts of those prefixes that containers may not reach.
+    pub blocked: Vec<IpNet>,
+    /// The host's DNS servers in the blocked parts.
+    pub name_servers: Vec<IpAddr>,
 }
 
 /// Builds the table of host and cluster addresses that the gateway uses to check outbound traffic, for the state `new`. `known`
@@ -70,6 +82,8 @@ pub fn outside(
     let outside = Outside {
         subnets: subnets.chain(given).collect(),
         deny: here.deny.iter().copied().collect(),
+        docker_bridges: here.docker_bridges.blocked.iter().copied().collect(),
+        docker_name_servers: here.docker_bridges.name_servers.clone(),
         host: here.host.iter().copied().collect(),
         on_ports: here.on_ports.clone(),
         peers: nodes.chain(static_vteps).chain(here.peers.iter().copied()).map(IpNet::from).collect(),

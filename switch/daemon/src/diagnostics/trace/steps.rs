@@ -9,8 +9,8 @@ use vswitch_proto::id::{MacAddr, Name, PortId, Vni};
 use vswitch_proto::wire::encapsulation::Encapsulation;
 
 use crate::fabric::{Fabric, PortPath, SlowReason};
-use crate::host::Host;
 use crate::host::interface::inspect::{Difference, adapted, differences, with_mtu_limit};
+use crate::host::{Host, docker_bridges};
 use crate::read::interfaces::interfaces;
 use crate::read::locations::Locations;
 use crate::read::vm;
@@ -460,7 +460,11 @@ impl<'a> Steps<'a> {
 
     /// Describes the cause of a drop and how to fix it.
     fn dropped(&self, reason: DropReason, frame: &Frame<'_>) -> TraceDrop {
-        let remedy = self.published_instead(reason, frame).unwrap_or_else(|| reason.remedy().into());
+        let remedy = match reason {
+            DropReason::EgressDockerBridge => docker_bridges::remedy_for(self.daemon, frame.bytes()),
+            _ => self.published_instead(reason, frame),
+        };
+        let remedy = remedy.unwrap_or_else(|| reason.remedy().into());
         TraceDrop { reason: reason.name().into(), cause: reason.cause().into(), remedy }
     }
 

@@ -267,6 +267,30 @@ fn a_network_without_a_way_out_does_not_reach_this_host_either() {
 }
 
 #[test]
+fn docker_bridges_are_blocked_except_for_the_host_and_its_dns_servers() {
+    let docker_bridges = nets(&["192.168.6.0/24", "203.0.113.0/24"]).into_iter().collect();
+    let outside = Outside { docker_bridges, docker_name_servers: vec![ip("192.168.6.53")], ..outside() };
+    // A network's allow list may come from another host, so it opens nothing.
+    let tables = tables(outside, Egress::new(false, false, &nets(&["0.0.0.0/0", "192.168.6.2"]), &[]));
+    let (_, network) = tables.port(PORT).unwrap();
+
+    for (to, service, refusal) in [
+        ("192.168.6.2", Service::Tcp(80), Some(DropReason::EgressDockerBridge)),
+        ("192.168.6.2", Service::Udp(53), Some(DropReason::EgressDockerBridge)),
+        ("192.168.6.53", Service::Echo, Some(DropReason::EgressDockerBridge)),
+        ("192.168.6.53", Service::Tcp(80), Some(DropReason::EgressDockerBridge)),
+        ("192.168.6.53", Service::Tcp(53), None),
+        ("192.168.6.53", Service::Udp(53), None),
+        ("192.168.6.6", Service::Tcp(80), None),
+        ("203.0.113.2", Service::Tcp(80), Some(DropReason::EgressDenied)),
+    ] {
+        assert_eq!(reach(&tables, network, ip(to), service).err(), refusal, "{to} {service:?}");
+    }
+    assert!(may_reply(&tables, network, (ip("192.168.6.2"), 40_000).into()));
+    assert!(!may_reply(&tables, network, (ip("203.0.113.2"), 40_000).into()));
+}
+
+#[test]
 fn sources_are_of_the_own_network() {
     let tables = tables(outside(), Egress::default());
     let entry = EntryPoint::find(&tables, Ingress::Port(PORT)).unwrap();

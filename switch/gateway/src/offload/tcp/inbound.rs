@@ -17,7 +17,7 @@ use vswitch_datapath::budget::Cost;
 use vswitch_datapath::frame::headers::PROTOCOL_TCP;
 use vswitch_datapath::frame::packet::{Envelope, pseudo_header};
 use vswitch_datapath::gateway::clients::ClientAddresses;
-use vswitch_datapath::gateway::egress::{Service, reach};
+use vswitch_datapath::gateway::egress::may_reply;
 use vswitch_datapath::gateway::tcp::segment::{HEADERS_BYTES_MAX, Segment, TcpAddresses, mss};
 use vswitch_fastpath::first_packets::{FirstPacket, RELEASED_TTL, Received};
 use vswitch_proto::api::{GatewayCounter, SocketReason};
@@ -312,8 +312,9 @@ fn open_inbound(
     let seen = ClientAddresses::new(syn.client.ip(), id, cx.tables);
     let seen = seen.filter(|seen| seen.client == syn.client.ip()).ok_or(SocketReason::StandIn)?;
     // The SYN's source address could be spoofed, so it must not open a path from the container to a forbidden address.
-    let is_reached = reach(cx.tables, network, seen.client, Service::Tcp(syn.client.port()));
-    is_reached.map_err(|_| SocketReason::Forbidden)?;
+    if !may_reply(cx.tables, network, syn.client) {
+        return Err(SocketReason::Forbidden);
+    }
 
     let container = SocketAddr::new(seen.container, container.port());
     let tuple = FlowTuple { port: id, protocol: PROTOCOL_TCP, container, remote: Some(syn.client) };
