@@ -126,10 +126,12 @@ impl Project {
             container.split(['-', '_']).nth(1).expect("Compose names a container after its service");
         let priority =
             |index: usize| &self.file["services"][service]["networks"][NETWORKS[index]]["gw_priority"];
+        let is_internal = |index: usize| &self.file["networks"][NETWORKS[index]]["internal"];
         let qualified = (container.clone(), format!("{name}.project_{}", NETWORKS[chosen]));
         self.kinds[chosen] == Kind::Shared
             && self.kinds[hidden] != Kind::Shared
             && priority(chosen) == priority(hidden)
+            && is_internal(chosen) == is_internal(hidden)
             // The qualified name shows what the chosen network has, unless an alias hides it.
             && (on_bridges.get(&qualified) == Some(ours) || ALIASES.contains(&qualified.1.as_str()))
     }

@@ -194,9 +194,8 @@ fn names_lead_to_the_documented_containers(hosts: &[Docker; 2]) {
     let local = db_in("shop_default");
     let shared = db_in("backend");
 
-    assert_resolves(&hosts[0], "db", &local[..1]);
-    assert_resolves(&hosts[1], "db", &shared);
     for (index, host) in hosts.iter().enumerate() {
+        assert_resolves(host, "db", &[local[index]]);
         assert_resolves(host, "db.shop_default", &[local[index]]);
         assert_resolves(host, "db.backend", &shared);
         assert_connects(&netns_of(host, WEB), (shared[1 - index], 5432).into());

@@ -1,8 +1,8 @@
 //! Decides which of a Docker container's networks answers for a name, in the order of Docker's resolver (`Sandbox.ResolveName`).
 //!
-//! Links come before all other names, and networks are searched by descending `gw_priority`. The only deviation is that, at equal
-//! priority, networks with names that Docker does not know come first. Names are stored in lowercase, except those of links,
-//! which are case-sensitive in Docker.
+//! Links come before all other names. Networks are searched by descending `gw_priority`, and internal networks last. The only deviation
+//! is that, among networks that are equal in both respects, those with names that Docker does not know come first. Names are stored in
+//! lowercase, except those of links, which are case-sensitive in Docker.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -161,7 +161,8 @@ impl Directory {
 
         networks.sort_by_key(|network| {
             let gateways = network.member.map(|member| member.gateways);
-            (Reverse((network.priority(), network.has_others, gateways)), network.name())
+            let is_internal = gateways == Some(0);
+            (Reverse((network.priority(), !is_internal, network.has_others, gateways)), network.name())
         });
         SearchList(networks)
     }
