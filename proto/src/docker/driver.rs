@@ -237,10 +237,14 @@ pub const NEXT_HOP: u8 = 0;
 /// Route type of a [`StaticRoute`] whose destination is on the link. Its next hop is ignored.
 pub const CONNECTED: u8 = 1;
 
-/// Host interface that Docker Engine moves into the container. There it is renamed to `dst_prefix` followed by a number.
+/// Host interface that Docker Engine moves into the container. There it is renamed to `dst_name`, or else to `dst_prefix`
+/// followed by a number.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct InterfaceName {
     pub src_name: String,
     pub dst_prefix: &'static str,
+    /// Older engines discard this name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dst_name: Option<String>,
 }

@@ -128,7 +128,7 @@ fn an_answer_holds_what_was_missing() {
         r#"{"Interface":{"MacAddress":"02:42:ac:12:00:02"}}"#
     );
     let joined = Joined {
-        interface_name: InterfaceName { src_name: "vs0".to_string(), dst_prefix: "eth" },
+        interface_name: InterfaceName { src_name: "vs0".to_string(), dst_prefix: "eth", dst_name: None },
         gateway: "172.18.0.1".parse().ok(),
         gateway_ipv6: None,
         static_routes: Vec::new(),

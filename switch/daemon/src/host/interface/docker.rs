@@ -183,8 +183,8 @@ fn take_over(daemon: &Daemon, ns: &NetNs, link: &Link, attach: &Attach) -> Resul
     Ok(())
 }
 
-/// Returns the settings that the engine gave an interface which is missing from its container. The name is inferred from the order
-/// of the endpoints, since the engine numbers them sequentially. `links` lists the container's existing interfaces.
+/// Returns the settings that the engine gave an interface which is missing from its container. Unless the user chose a name, it is inferred
+/// from the order of the endpoints, since the engine numbers them sequentially. `links` lists the container's existing interfaces.
 fn as_in_container(
     view: View<'_>,
     endpoint: &Container,
@@ -197,12 +197,16 @@ fn as_in_container(
     let macs = joined
         .iter()
         .flat_map(|endpoint| view.interfaces_of(&endpoint.id))
+        .filter(|(_, interface)| interface.asked_name.is_none())
         .map(|(_, interface)| interface.mac);
     let is_missing = |mac: &MacAddr| !links.iter().any(|link| link.mac == Some(*mac));
     let missing = macs.filter(is_missing).position(|mac| mac == attach.mac);
     let is_free = |name: &String| !links.iter().any(|link| link.name == *name);
     let mut names = (0_u32..).map(|number| format!("eth{number}")).filter(is_free);
-    let interface = names.nth(missing.unwrap_or_default()).unwrap_or_default();
+    let interface = match missing {
+        None if is_free(&attach.interface) => attach.interface.clone(),
+        _ => names.nth(missing.unwrap_or_default()).unwrap_or_default(),
+    };
     let mut inside = Attach { interface, ..attach.clone() };
     inside.gateways.retain(|gateway| has_default_route(view, endpoint, owner, gateway.is_ipv6()));
     inside

@@ -18,7 +18,7 @@ use vswitch_proto::command::{
 use vswitch_proto::docker::{
     self, Answer, CONNECTED, EndpointCreated, Interface, InterfaceName, Joined, NEXT_HOP, StaticRoute,
 };
-use vswitch_proto::id::{ContainerId, EndpointId, NetworkId};
+use vswitch_proto::id::{self, ContainerId, EndpointId, NetworkId};
 use vswitch_proto::port_syntax::PUBLISH_OPTION;
 
 use super::conflicts::remove_orphaned;
@@ -45,6 +45,9 @@ use vswitch_sys::task;
 
 /// Maximum path length that the kernel accepts, in bytes.
 const PATH_BYTES_MAX: usize = 4095;
+
+/// Endpoint option with the name of the interface in the container, which Compose calls `interface_name`.
+const NAME_OPTION: &str = "com.docker.network.endpoint.ifname";
 
 /// Creates an endpoint and its interface, and returns the addresses that Docker Engine did not specify.
 pub async fn create(
@@ -162,6 +165,16 @@ fn rate(options: &BTreeMap<String, String>) -> Result<Option<Rate>, Error> {
     value.parse().map(Some).map_err(|error| invalid(format!("invalid {RATE_OPTION} {value:?}: {error}")))
 }
 
+/// Returns the interface name that an endpoint asks for. An invalid name is not refused, so that its container still starts.
+fn requested_name(options: &BTreeMap<String, String>) -> Option<id::InterfaceName> {
+    let name = options.get(NAME_OPTION).filter(|name| !name.is_empty())?;
+    let parsed = name.parse();
+    if let Err(error) = &parsed {
+        tracing::warn!("ignoring the interface name {name:?} of a Docker container: {error}");
+    }
+    parsed.ok()
+}
+
 fn v4(ip: IpAddr) -> Result<std::net::Ipv4Addr, Error> {
     match ip {
         IpAddr::V4(ip) => Ok(ip),
@@ -185,6 +198,7 @@ async fn new_attachment(
     let state = change.control.state();
     let network = state.docker_network(&request.network).ok_or_else(|| unknown_network(&request.network))?;
     let mut attachment = attachment(network, request)?;
+    attachment.interface = requested_name(&request.options);
     if frees_ipv6(change.control, request).await {
         attachment.ipv6 = None;
     }
@@ -337,8 +351,9 @@ pub async fn join(control: &Control, request: docker::Join) -> Result<Answer, Er
         let internal = docker.internal || network.internal;
         let has_ipv6 = interface.is_some_and(|interface| interface.ipv6.is_some());
         let router = interface.and_then(|interface| seen.view().ipv4_router(network, interface));
+        let dst_name = interface.and_then(|interface| interface.asked_name.as_ref()).map(ToString::to_string);
         Ok(Answer::Joined(Joined {
-            interface_name: InterfaceName { src_name: interface_name(&container), dst_prefix: "eth" },
+            interface_name: InterfaceName { src_name: interface_name(&container), dst_prefix: "eth", dst_name },
             gateway: router.filter(|_| !internal),
             static_routes,
             gateway_ipv6: network.ipv6_gateway().filter(|_| !internal && has_ipv6).map(IpAddr::V6),
