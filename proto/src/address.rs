@@ -16,12 +16,38 @@ pub const NODE_PORT: u16 = 7946;
 /// Prefix length of the range of IPv4-mapped IPv6 addresses (RFC 4291 section 2.5.5.2).
 const MAPPED_PREFIX_LEN: u8 = 96;
 
+/// Addresses of cloud metadata services outside 169.254.0.0/16, taken from the documentation of AWS, Google, Oracle, Scaleway,
+/// Akamai, Alibaba and Azure.
+const METADATA_IPV4: [Ipv4Addr; 3] =
+    [Ipv4Addr::new(100, 100, 100, 200), Ipv4Addr::new(168, 63, 129, 16), Ipv4Addr::new(192, 0, 0, 192)];
+const METADATA_IPV6: [Ipv6Addr; 5] = [
+    Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254),
+    Ipv6Addr::new(0xfd00, 0xc1, 0, 0, 0, 0, 0xa9fe, 0xa9fe),
+    Ipv6Addr::new(0xfd00, 0x42, 0, 0, 0, 0, 0, 0x42),
+    Ipv6Addr::new(0xfd00, 0xa9fe, 0xa9fe, 0, 0, 0, 0, 1),
+    Ipv6Addr::new(0xfd00, 0x100, 0, 0, 0, 0, 0x100, 0x200),
+];
+
 /// Parses an IP address. Like the kernel and Docker, it treats `::ffff:192.0.2.1` as 192.0.2.1.
 ///
 /// # Errors
 /// Fails if the text is not an IP address.
 pub fn ip(text: &str) -> Result<IpAddr, AddrParseError> {
     text.parse().map(|ip: IpAddr| ip.to_canonical())
+}
+
+/// Returns whether a cloud metadata service may use this address.
+pub fn is_metadata(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(ip) => ip.is_link_local() || METADATA_IPV4.contains(&ip),
+        // AWS uses a whole prefix.
+        IpAddr::V6(ip) => matches!(ip.segments(), [0xfd00, 0xec2, ..]) || METADATA_IPV6.contains(&ip),
+    }
+}
+
+/// Returns whether a prefix has only addresses of metadata services. Only such an entry of an allow list makes them reachable.
+pub fn names_metadata(prefix: &IpNet) -> bool {
+    is_metadata(prefix.network()) && is_metadata(prefix.broadcast())
 }
 
 /// Converts an IPv4-mapped prefix to IPv4, so that prefixes can be compared: `::ffff:10.0.0.0/104` becomes 10.0.0.0/8.

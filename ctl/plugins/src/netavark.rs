@@ -20,7 +20,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use vswitch_client::Call;
 use vswitch_proto::address;
-use vswitch_proto::api::{EndpointConfig, Interface, IpamConfig, NetworkCreate, Pool, Route};
+use vswitch_proto::api::{EndpointConfig, Interface, IpamConfig, Network, NetworkCreate, Pool, Route};
+use vswitch_proto::command::options::permissions::check_none_omitted;
 use vswitch_proto::command::options::{ENCRYPTED_OPTION, MTU_OPTION};
 use vswitch_proto::command::{PortRange, PortRequest, Protocol, RATE_OPTION, Rate, Runtime};
 use vswitch_proto::id::{InterfaceName, Name};
@@ -41,6 +42,9 @@ const DRIVER_OPTION: &str = "vswitch.driver";
 /// The names of the MTU option in Podman and in vswitchd.
 const MTU_OPTIONS: [&str; 2] = ["mtu", MTU_OPTION];
 
+/// Label that Compose gives to the networks that it creates.
+const COMPOSE_LABEL: &str = "com.docker.compose.network";
+
 /// The fields of a Podman network that this plugin uses.
 #[derive(Deserialize)]
 struct PodmanNetwork {
@@ -49,6 +53,9 @@ struct PodmanNetwork {
     internal: bool,
     #[serde(default)]
     ipv6_enabled: bool,
+    #[serde(default)]
+    dns_enabled: bool,
+    labels: Option<BTreeMap<String, String>>,
     options: Option<BTreeMap<String, String>>,
     subnets: Option<Vec<Subnet>>,
     /// Routes to add to the network's containers.
@@ -57,6 +64,21 @@ struct PodmanNetwork {
     network_interface: Option<String>,
     ipam_options: Option<BTreeMap<String, String>>,
     network_dns_servers: Option<Vec<IpAddr>>,
+}
+
+impl PodmanNetwork {
+    fn has_option(&self, option: &str) -> bool {
+        self.options.as_ref().is_some_and(|options| options.contains_key(option))
+    }
+
+    /// Whether Compose has sent the request through Podman's Docker API, which drops all options but the MTU. Unlike Podman's own
+    /// command, that API enables DNS only for bridges.
+    fn has_lost_options(&self) -> bool {
+        let is_from_compose = self.labels.as_ref().is_some_and(|labels| labels.contains_key(COMPOSE_LABEL));
+        let has_only_mtu =
+            self.options.iter().flatten().all(|(option, _)| MTU_OPTIONS.contains(&option.as_str()));
+        is_from_compose && !self.dns_enabled && has_only_mtu
+    }
 }
 
 #[derive(Deserialize)]
@@ -141,17 +163,29 @@ fn create(input: &[u8]) -> Result<Value, String> {
     check_supported(&podman)?;
 
     let routes = routes(&podman)?;
-    let has_driver = podman.options.iter().flatten().any(|(option, _)| option == DRIVER_OPTION);
+    let has_driver = podman.has_option(DRIVER_OPTION);
+    let has_lost_options = podman.has_lost_options();
     let wanted = network_request(podman)?;
     if !wanted.pools.is_empty() {
         check_gateways(&routes, wanted.pools.iter().map(|pool| pool.subnet))?;
     }
 
     let switch = Switch::at(None).map_err(told)?;
-    let made = switch.network(&wanted, true).map_err(told)?;
-    // If no driver was specified, accept an existing network with any driver.
-    let driver = wanted.driver.clone().filter(|_| has_driver);
-    switch.compare(&NetworkCreate { driver, ..wanted }).map_err(told)?;
+    if has_lost_options && !switch.has_network(&wanted.name).map_err(told)? {
+        return Err(explain_lost_options(&wanted));
+    }
+
+    let made = switch.network(&wanted, !has_lost_options).map_err(told)?;
+    if has_lost_options {
+        // This keeps `attach` from recreating the network without its options.
+        reply["options"][NETWORK_OPTION] = wanted.name.as_str().into();
+    } else {
+        if !has_driver {
+            check_scope(&wanted, &made)?;
+        }
+        check_none_omitted(wanted.name.as_str(), &made.options, &wanted.options, made.internal)?;
+    }
+    switch.compare(&wanted).map_err(told)?;
     check_gateways(&routes, made.ipam.config.iter().filter_map(|config| config.subnet.parse().ok()))?;
 
     let asked = reply["subnets"].as_array().cloned().unwrap_or_default();
@@ -179,6 +213,48 @@ fn create(input: &[u8]) -> Result<Value, String> {
     reply["ipam_options"] = json!({ "driver": "none" });
     reply["dns_enabled"] = false.into();
     Ok(reply)
+}
+
+/// Returns the error for a new network whose options Podman has dropped, with the command that creates the network instead.
+fn explain_lost_options(wanted: &NetworkCreate) -> String {
+    let mut flags = Vec::new();
+    if wanted.internal {
+        flags.push("--internal".into());
+    }
+    if wanted.ipv6 {
+        flags.push("--ipv6".into());
+    }
+    for pool in &wanted.pools {
+        flags.push(format!("--subnet {}", pool.subnet));
+        flags.extend(pool.gateway.map(|gateway| format!("--gateway {gateway}")));
+        flags.extend(pool.ip_range.map(|range| format!("--ip-range {range}")));
+    }
+    flags.extend(wanted.options.iter().map(|(option, value)| format!("-o {option}={value}")));
+    flags.push(wanted.name.to_string());
+
+    format!(
+        "Podman does not pass a Compose file's driver_opts on, so create the network first: run `vswitchctl network create -d overlay \
+         -o encrypted {}`, with a further -o for each of the driver_opts except {NETWORK_OPTION}, or without -d overlay -o encrypted for a \
+         network on this host only",
+        flags.join(" ")
+    )
+}
+
+/// Checks that an existing network is shared between hosts if, and only if, a request without [`DRIVER_OPTION`] would create it so.
+fn check_scope(wanted: &NetworkCreate, found: &Network) -> Result<(), String> {
+    let name = &wanted.name;
+    let wants_shared = wanted.driver.is_some();
+    match (wants_shared, found.scope == "global") {
+        (true, false) => Err(format!(
+            "the existing vswitch network {name} exists only on this host: add -o {DRIVER_OPTION}=bridge to accept that, or run \
+             `vswitchctl network rm {name}`"
+        )),
+        (false, true) => Err(format!(
+            "the existing vswitch network {name} is shared with other hosts: add -o {NETWORK_OPTION}={name} to accept that, or choose \
+             another name"
+        )),
+        _ => Ok(()),
+    }
 }
 
 /// Checks that a Podman network uses only supported settings.
@@ -364,8 +440,7 @@ fn attach(switch: &Switch, wanted: Wanted, network: PodmanNetwork) -> Result<Giv
         given => return given.map_err(told),
     };
 
-    let has = |option: &str| network.options.as_ref().is_some_and(|options| options.contains_key(option));
-    if has(NETWORK_OPTION) && !has(DRIVER_OPTION) {
+    if network.has_option(NETWORK_OPTION) && !network.has_option(DRIVER_OPTION) {
         // The vswitch network cannot be recreated, because the Podman network does not record which driver it had.
         let remedy = "recreate it with podman network create, or with vswitchctl network create";
         return Err(format!("{}: {remedy} {name}", told(failure)));

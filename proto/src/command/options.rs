@@ -19,6 +19,7 @@ use crate::wire::encapsulation::Encapsulation;
 use WithParent::{Either, Never, Only};
 
 mod parse;
+pub mod permissions;
 
 pub use parse::{
     IPV6_MTU_MIN, MTU_MIN, Mistake, PREFIXES_MAX, REMOTES_MAX, ROUTES_MAX, RouteMistake, prefix, routes,

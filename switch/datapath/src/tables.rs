@@ -23,7 +23,6 @@ mod ingress;
 mod prefixes;
 mod shared_map;
 
-pub(crate) use egress::is_metadata;
 pub use egress::{Egress, Outside};
 pub use ingress::{EntryPoint, Ingress, Side};
 pub use prefixes::Prefixes;
@@ -317,6 +316,9 @@ pub struct Names {
 pub struct Resolver {
     /// The container's other networks, whose names it can also resolve.
     pub others: Vec<Vni>,
+    /// The networks that the container has joined through an internal Docker network. It gets neither external names nor any other
+    /// outbound access through them, whatever they allow other containers.
+    pub internal: Vec<Vni>,
     /// Upstream DNS servers for external names. If this is empty, the host's servers are used.
     pub servers: Vec<IpAddr>,
     /// Whether the gateway is the container's only DNS server.

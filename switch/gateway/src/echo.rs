@@ -122,7 +122,7 @@ pub(crate) fn handle_request(
     let key = match gateway.flows.find(&tuple) {
         Some((key, ..)) => key,
         None => {
-            let host = egress::reach(cx.tables, entry.network, packet.destination, Service::Echo)?;
+            let host = egress::reach_from(cx.tables, entry, packet.destination, Service::Echo)?;
             let mapping = EchoMapping::open(tuple, side.mac, host, cx.now).map_err(|e| refuse(&e))?;
             gateway.add_mapping(cx, Flow::Echo(Box::new(mapping)))?
         }

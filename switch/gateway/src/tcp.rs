@@ -17,7 +17,7 @@ use vswitch_datapath::forward::{DropReason, EntryPoint};
 use vswitch_datapath::frame::headers::PROTOCOL_TCP;
 use vswitch_datapath::frame::packet::Packet;
 use vswitch_datapath::gateway::clients::LocalClient;
-use vswitch_datapath::gateway::egress::{Service, reach, source_for};
+use vswitch_datapath::gateway::egress::{Service, reach, reach_from, source_for};
 use vswitch_datapath::gateway::icmp::Problem;
 use vswitch_datapath::gateway::tcp::reorder::ReorderQueue;
 use vswitch_datapath::gateway::tcp::segment::{
@@ -209,7 +209,7 @@ fn open_outbound(
     let ip = if is_resolver {
         Ipv4Addr::LOCALHOST.into()
     } else {
-        reach(cx.tables, entry.network, ip, Service::Tcp(port))?
+        reach_from(cx.tables, entry, ip, Service::Tcp(port))?
     };
 
     gateway.admit_handshake(tuple.port, cx.now)?;

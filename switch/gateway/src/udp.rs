@@ -116,7 +116,7 @@ pub(crate) fn handle_datagram(
         }
         None => {
             // Check the egress rules first, so that no socket is opened for a forbidden destination.
-            egress::reach(cx.tables, entry.network, remote.ip(), Service::Udp(remote.port()))?;
+            egress::reach_from(cx.tables, entry, remote.ip(), Service::Udp(remote.port()))?;
             let mapping = UdpMapping::open(tuple, side.mac, remote.port(), &mut gateway.ports, cx.now)?;
             gateway.add_mapping(cx, Flow::Udp(Box::new(mapping)))?
         }

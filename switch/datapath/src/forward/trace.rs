@@ -241,8 +241,7 @@ fn leave(tables: &Tables, entry: &EntryPoint<'_>, frame: &Frame<'_>) -> Result<O
     if service == Service::Echo && is_for_host {
         return Ok(Outcome::Answered);
     }
-    egress::reach(tables, entry.network, packet.destination, service)
-        .map(|to| Outcome::Forwarded(to, service))
+    egress::reach_from(tables, entry, packet.destination, service).map(|to| Outcome::Forwarded(to, service))
 }
 
 fn is_echo_request(packet: &Packet<'_>) -> bool {

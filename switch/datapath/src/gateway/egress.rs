@@ -31,11 +31,12 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use ipnet::IpNet;
+use vswitch_proto::address::is_metadata;
 
 use super::clients::DummyAddresses;
 use super::dns;
 use crate::drops::DropReason;
-use crate::tables::{Egress, EntryPoint, Network, Outside, Side, Tables, is_metadata};
+use crate::tables::{Egress, EntryPoint, Network, Outside, Side, Tables};
 
 #[cfg(test)]
 mod tests;
@@ -109,6 +110,23 @@ pub fn reach(
 pub fn may_reply(tables: &Tables, network: &Network, client: SocketAddr) -> bool {
     let reached = reach(tables, network, client.ip(), Service::Tcp(client.port()));
     reached == Ok(client.ip()) || reached == Err(DropReason::EgressDockerBridge)
+}
+
+/// Applies [`reach`] to a flow that the container at `entry` starts.
+///
+/// # Errors
+/// Returns the drop reason if the destination is blocked, or if the network is internal for this container.
+pub fn reach_from(
+    tables: &Tables,
+    entry: &EntryPoint<'_>,
+    destination: IpAddr,
+    service: Service,
+) -> Result<IpAddr, DropReason> {
+    if entry.is_internal_in(tables, entry.vni) {
+        return Err(DropReason::EgressOff);
+    }
+
+    reach(tables, entry.network, destination, service)
 }
 
 /// Returns the source address that a socket must bind to before connecting to `address`, or `None` if no bind is needed. For

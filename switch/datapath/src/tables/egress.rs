@@ -3,22 +3,11 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
+use vswitch_proto::address::names_metadata;
 use vswitch_proto::id::MacAddr;
 use vswitch_proto::wire::vxlan;
 
 use super::prefixes::Prefixes;
-
-/// Addresses of cloud metadata services outside 169.254.0.0/16, taken from the documentation of AWS, Google, Oracle, Scaleway,
-/// Akamai, Alibaba and Azure.
-const METADATA_IPV4: [Ipv4Addr; 3] =
-    [Ipv4Addr::new(100, 100, 100, 200), Ipv4Addr::new(168, 63, 129, 16), Ipv4Addr::new(192, 0, 0, 192)];
-const METADATA_IPV6: [Ipv6Addr; 5] = [
-    Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254),
-    Ipv6Addr::new(0xfd00, 0xc1, 0, 0, 0, 0, 0xa9fe, 0xa9fe),
-    Ipv6Addr::new(0xfd00, 0x42, 0, 0, 0, 0, 0, 0x42),
-    Ipv6Addr::new(0xfd00, 0xa9fe, 0xa9fe, 0, 0, 0, 0, 1),
-    Ipv6Addr::new(0xfd00, 0x100, 0, 0, 0, 0, 0x100, 0x200),
-];
 
 /// The egress rules of one network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -38,12 +27,11 @@ pub struct Egress {
 impl Egress {
     /// Creates the rules from an allow list and a deny list. An empty allow list imposes no restriction.
     pub fn new(is_off: bool, loopback: bool, allow: &[IpNet], deny: &[IpNet]) -> Egress {
-        let is_metadata = |prefix: &&IpNet| is_metadata(prefix.network()) && is_metadata(prefix.broadcast());
         Egress {
             is_off,
             loopback,
             allow: (!allow.is_empty()).then(|| allow.iter().copied().collect()),
-            metadata: allow.iter().filter(is_metadata).copied().collect(),
+            metadata: allow.iter().copied().filter(names_metadata).collect(),
             deny: deny.iter().copied().collect(),
         }
     }
@@ -110,14 +98,5 @@ impl Outside {
     /// Returns the ports for which [`Outside::is_own_port`] or [`Outside::is_tunnel_port`] is true.
     pub fn guarded_ports(&self) -> impl Iterator<Item = u16> {
         self.own_ports.iter().copied().chain([self.vxlan_port, vxlan::PORT])
-    }
-}
-
-/// Returns whether a cloud metadata service may use this address.
-pub(crate) fn is_metadata(address: IpAddr) -> bool {
-    match address {
-        IpAddr::V4(ip) => ip.is_link_local() || METADATA_IPV4.contains(&ip),
-        // AWS uses a whole prefix.
-        IpAddr::V6(ip) => matches!(ip.segments(), [0xfd00, 0xec2, ..]) || METADATA_IPV6.contains(&ip),
     }
 }

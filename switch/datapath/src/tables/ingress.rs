@@ -59,6 +59,13 @@ impl<'t> EntryPoint<'t> {
         }
     }
 
+    /// Returns whether the container that sent the frame has joined the network `vni` through an internal Docker network.
+    #[inline]
+    pub fn is_internal_in(&self, tables: &Tables, vni: Vni) -> bool {
+        let resolver = self.port().and_then(|port| tables.resolvers.get(&port));
+        resolver.is_some_and(|resolver| resolver.internal.contains(&vni))
+    }
+
     /// Returns whether the frame came from the host itself.
     #[inline]
     pub fn is_host(&self) -> bool {

@@ -353,7 +353,11 @@ pub async fn join(control: &Control, request: docker::Join) -> Result<Answer, Er
         let router = interface.and_then(|interface| seen.view().ipv4_router(network, interface));
         let dst_name = interface.and_then(|interface| interface.asked_name.as_ref()).map(ToString::to_string);
         Ok(Answer::Joined(Joined {
-            interface_name: InterfaceName { src_name: interface_name(&container), dst_prefix: "eth", dst_name },
+            interface_name: InterfaceName {
+                src_name: interface_name(&container),
+                dst_prefix: "eth",
+                dst_name,
+            },
             gateway: router.filter(|_| !internal),
             static_routes,
             gateway_ipv6: network.ipv6_gateway().filter(|_| !internal && has_ipv6).map(IpAddr::V6),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use tokio::time::Instant;
 use vswitch_proto::api::Error;
+use vswitch_proto::command::options::permissions::check_none_omitted;
 use vswitch_proto::command::options::{NetworkOption, is_reserved};
 use vswitch_proto::command::{
     CreateNetwork, DockerChange, DockerNetwork, Driver, NetworkKind, PoolRequest, Scope, SharedChange,
@@ -236,7 +237,11 @@ fn bind(
     let options = request.options.generic.iter().filter(|(key, _)| *key != NETWORK_OPTION);
     let asked = network.check_has_options(options, settings.mtu_of(seen.view(), network));
     asked.map_err(|mismatch| invalid(mismatch.to_string()))?;
+
     let internal = request.options.internal;
+    let stored = network.options.text();
+    check_none_omitted(name.as_str(), stored, &request.options.generic, internal || network.internal)
+        .map_err(invalid)?;
     Ok(DockerNetwork { id: request.network, network: network.id, scope: Scope::Cluster, internal })
 }
 

@@ -51,6 +51,7 @@ use domain::base::opt::OptRecord;
 use domain::base::{Header, Message, MessageBuilder, Name, ParsedName, Rtype, ToName, Ttl};
 use domain::rdata::{A, Aaaa, Ptr};
 use foldhash::fast::FixedState;
+use vswitch_proto::id::Vni;
 
 use crate::gateway::egress::{self, Service};
 use crate::tables::{EntryPoint, LabNames, Names, Network, Resolver, Tables};
@@ -151,12 +152,12 @@ impl<'a> Scope<'a> {
             match server {
                 Server::Gateway => way_out(tables, entry).is_some(),
                 // A query to a server other than the gateway needs outbound access in the network that it was sent in.
-                Server::Elsewhere => !entry.network.egress.is_off,
+                Server::Elsewhere => !entry.network.egress.is_off && !entry.is_internal_in(tables, entry.vni),
             }
         };
 
         Scope {
-            names: networks(tables, entry).map(|network| &network.names).collect(),
+            names: networks(tables, entry).map(|(_, network)| &network.names).collect(),
             server,
             has_way_out,
             is_only_server: resolver.is_some_and(|resolver| resolver.is_only_server),
@@ -206,14 +207,17 @@ fn resolver<'a>(tables: &'a Tables, entry: &EntryPoint<'_>) -> Option<&'a Resolv
 }
 
 /// Returns the querying container's networks, starting with the network that the query was sent in.
-fn networks<'a>(tables: &'a Tables, entry: &EntryPoint<'a>) -> impl Iterator<Item = &'a Network> {
+fn networks<'a>(tables: &'a Tables, entry: &EntryPoint<'a>) -> impl Iterator<Item = (Vni, &'a Network)> {
     let others = resolver(tables, entry).into_iter().flat_map(|resolver| &resolver.others);
-    [entry.network].into_iter().chain(others.filter_map(|vni| Some(&**tables.networks.get(vni)?)))
+    let others = others.filter_map(|vni| Some((*vni, &**tables.networks.get(vni)?)));
+    [(entry.vni, entry.network)].into_iter().chain(others)
 }
 
 /// Returns the container's first network that has outbound access.
 fn way_out<'a>(tables: &'a Tables, entry: &EntryPoint<'a>) -> Option<&'a Network> {
-    networks(tables, entry).find(|network| !network.egress.is_off)
+    let mut networks = networks(tables, entry);
+    let found = networks.find(|(vni, network)| !network.egress.is_off && !entry.is_internal_in(tables, *vni));
+    found.map(|(_, network)| network)
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

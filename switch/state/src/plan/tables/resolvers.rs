@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use vswitch_proto::id::{ContainerId, NetworkId, PortId};
+use vswitch_proto::id::{ContainerId, NetworkId, PortId, Vni};
 
 use super::super::{changed_interfaces, sandbox};
 use super::{Tables, View, detours, guests};
@@ -124,6 +124,10 @@ fn set(
     let mut servers: Vec<IpAddr> = dns.map(|dns| dns.servers.clone()).unwrap_or_default();
     servers.retain(|server| !interfaces.iter().any(|(_, network)| is_own_gateway(network, *server)));
     let lab = group.iter().find_map(|container| lab_of(container));
+    let docker_networks =
+        group.iter().filter_map(|container| view.docker_network(container.docker_network()?));
+    let internal: Vec<Vni> =
+        docker_networks.filter(|(docker, _)| docker.internal).map(|(_, network)| network.vni).collect();
 
     for (port, network) in &interfaces {
         let others =
@@ -131,6 +135,7 @@ fn set(
         let servers = servers.clone();
         let resolver = Resolver {
             others,
+            internal: internal.clone(),
             servers,
             is_only_server: dns.is_some(),
             intercepts_aliases,
