@@ -40,6 +40,7 @@ mod cluster_address;
 mod cluster_commands;
 mod cluster_ports;
 mod cni;
+mod cni_restrictions;
 mod combination;
 mod commands;
 mod completion;

@@ -34,6 +34,8 @@ pub(super) struct Config {
     /// The request that creates the vswitch network if it does not exist.
     pub(super) network: NetworkCreate,
     pub(super) may_create: bool,
+    /// Whether `ipMasq` is false, which keeps containers from using the host's address for outbound traffic.
+    pub(super) forbids_masquerading: bool,
     /// Whether to connect the host itself to the network. Always false when this plugin only does IPAM for another plugin.
     pub(super) has_host: bool,
     /// Names of the network features (`internal`, `ipv6`) that the CNI configuration sets to false. An existing network is
@@ -179,6 +181,7 @@ impl Config {
         };
         let socket = own.take("socket")?;
         let has_host = !is_bare && own.take("host")?.unwrap_or(false);
+        let forbids_masquerading = !is_bare && keys.left.get("ipMasq") == Some(&Value::Bool(false));
 
         if !is_removal {
             check_others(&addresses, keys, ipam)?;
@@ -190,6 +193,7 @@ impl Config {
             socket,
             network,
             may_create,
+            forbids_masquerading,
             has_host,
             absent,
             addresses,

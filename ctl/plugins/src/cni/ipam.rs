@@ -11,12 +11,19 @@ use ipnet::IpNet;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
+use vswitch_proto::api;
 use vswitch_proto::id::MacAddr;
 
 use super::call::Call;
 use super::failure::Failure;
 use super::spelling;
 use crate::input;
+
+/// Number of the main routing table.
+const MAIN_TABLE: u32 = 254;
+
+/// Metric of a default route with its own next hop. It is just below that of vswitch's default routes, so that it replaces them.
+const ROUTE_METRIC: u32 = 511;
 
 /// The result returned by an IPAM plugin.
 #[derive(Debug, Default, PartialEq, Deserialize)]
@@ -25,6 +32,33 @@ pub(super) struct Allocated {
     pub(super) ips: Vec<AllocatedIp>,
     #[serde(default)]
     routes: Vec<Route>,
+    pub(super) dns: Option<Value>,
+}
+
+impl Allocated {
+    /// Returns the routes that send a container's traffic to the next hops that the result's default routes name. `own` lists the
+    /// network's gateways, which need no such route.
+    pub(super) fn routes_beside(&self, own: &[IpAddr]) -> Vec<api::Route> {
+        let mut routes = Vec::new();
+        for route in self.routes.iter().filter(|route| route.table.is_none_or(|table| table == MAIN_TABLE)) {
+            let Some(gateway) = route.gw.filter(|gw| route.dst.contains(gw) && !own.contains(gw)) else {
+                continue;
+            };
+            let Some(ip) = self.ips.iter().find(|ip| route.dst.contains(&ip.address)) else { continue };
+
+            // The kernel accepts a next hop outside the subnet only with a route that puts it on the link.
+            if !ip.address.contains(&gateway) {
+                routes.push(api::Route {
+                    destination: gateway.into(),
+                    gateway: route.dst.network(),
+                    metric: None,
+                });
+            }
+            let metric = route.priority.filter(|priority| *priority > 0).unwrap_or(ROUTE_METRIC);
+            routes.push(api::Route { destination: route.dst, gateway, metric: Some(metric) });
+        }
+        routes
+    }
 }
 
 #[derive(Debug, PartialEq, Deserialize)]
@@ -36,6 +70,9 @@ pub(super) struct AllocatedIp {
 #[derive(Debug, PartialEq, Deserialize)]
 struct Route {
     dst: IpNet,
+    gw: Option<IpAddr>,
+    priority: Option<u32>,
+    table: Option<u32>,
 }
 
 #[derive(Deserialize)]
@@ -91,7 +128,7 @@ pub(super) fn allocate(plugin: &str, call: &Call) -> Result<Allocated, Failure> 
         .map_err(|e| Failure::new(Failure::DECODING, format!("cannot parse the result of {plugin}: {e}")));
     let checked =
         allocated.and_then(|allocated| match allocated.routes.iter().find(|r| r.dst.prefix_len() > 0) {
-            Some(Route { dst }) => {
+            Some(Route { dst, .. }) => {
                 let message = format!(
                     "ipam.routes has {dst}, but only a default route is supported; remove that entry"
                 );
@@ -143,7 +180,7 @@ mod tests {
     fn the_output_of_another_plugin_may_have_any_letter_case() {
         let result = br#"{ "IPs": [{ "Address": "10.7.0.2/24", "Gateway": "10.7.0.1" }], "Routes": null }"#;
         let ip = AllocatedIp { address: "10.7.0.2/24".parse().unwrap(), gateway: "10.7.0.1".parse().ok() };
-        assert_eq!(decode::<Allocated>(result).unwrap(), Allocated { ips: vec![ip], routes: Vec::new() });
+        assert_eq!(decode::<Allocated>(result).unwrap(), Allocated { ips: vec![ip], ..Allocated::default() });
         let refusal: Refusal = decode(br#"{ "Code": 11, "Msg": "full", "Details": "a" }"#).unwrap();
         assert_eq!((refusal.code, refusal.msg.as_str(), refusal.details.as_str()), (11, "full", "a"));
     }

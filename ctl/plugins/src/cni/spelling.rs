@@ -14,7 +14,7 @@ const KEYS: &str = "
     portMappings hostPort containerPort protocol hostIP ips mac aliases
     bandwidth ingressRate ingressBurst egressRate egressBurst
     cni.dev/valid-attachments cni.dev/attachments containerID ifname
-    interfaces address version routes dst code msg details";
+    interfaces address version routes dst gw priority table code msg details";
 
 /// Keys whose values are maps with keys that the user chooses. As in Go, such keys are case-sensitive.
 const MAPS: [&str; 2] = ["options", "aliases"];

@@ -1,11 +1,13 @@
 //! Implements the CNI commands, one function each.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::Path;
 
 use serde_json::Value;
 use vswitch_proto::api::{EndpointConfig, Info, Interface, NetworkCreate, Pool};
 use vswitch_proto::command::Runtime;
+use vswitch_proto::command::options::{EGRESS_OPTION, PARENT_OPTION};
 
 use super::call::Call;
 use super::config::{Addresses, Config, ValidAttachment};
@@ -40,15 +42,19 @@ fn add(switch: &Switch, call: &Call, mut config: Config) -> Result<Value, Failur
     // Copy the requested settings before the IPAM result is merged into them. An existing network only has to match what the user
     // configured.
     let asked = config.network.clone();
-    let merged = match &config.addresses {
-        Addresses::Delegated(plugin) => {
-            let allocated = ipam::allocate(plugin, call)?;
-            take_over(&mut config, &allocated)
-        }
-        Addresses::Own | Addresses::Allocator => Ok(()),
+    let options = &mut config.network.options;
+    // The gateway always masquerades, whereas a LAN never does.
+    if config.forbids_masquerading && !options.contains_key(PARENT_OPTION) {
+        options.entry(EGRESS_OPTION.into()).or_insert_with(|| "off".into());
+    }
+
+    let allocated = match &config.addresses {
+        Addresses::Delegated(plugin) => ipam::allocate(plugin, call)?,
+        Addresses::Own | Addresses::Allocator => Allocated::default(),
     };
 
-    let given = merged.and_then(|()| attach(switch, call, &config, &asked));
+    let merged = take_over(&mut config, &allocated);
+    let given = merged.and_then(|()| attach(switch, call, &config, &asked, &allocated));
     // Ignore cleanup errors, so that the original failure is reported.
     let given = given.inspect_err(|_| _ = pass_on(call, &config, "DEL"))?;
 
@@ -64,8 +70,12 @@ fn pass_on(call: &Call, config: &Config, command: &str) -> Result<(), Failure> {
     ipam::delegate(plugin, call, command).map(drop)
 }
 
-/// Adds the addresses from an IPAM plugin to the configuration, along with their subnets if none are configured.
+/// Adds the addresses from an IPAM plugin to the configuration, along with their subnets and DNS settings if none are configured.
 fn take_over(config: &mut Config, allocated: &Allocated) -> Result<(), Failure> {
+    if config.dns.is_none() {
+        config.dns = allocated.dns.clone().filter(|dns| dns["nameservers"][0].is_string());
+    }
+
     let knows_subnets = !config.network.pools.is_empty();
     for ip in &allocated.ips {
         config.runtime.add_address("the result of ipam.type", &ip.address.to_string())?;
@@ -80,7 +90,13 @@ fn take_over(config: &mut Config, allocated: &Allocated) -> Result<(), Failure> 
 }
 
 /// Finds or creates the network, checks that it has the requested settings, and connects the container to it.
-fn attach(switch: &Switch, call: &Call, config: &Config, asked: &NetworkCreate) -> Result<Given, Failure> {
+fn attach(
+    switch: &Switch,
+    call: &Call,
+    config: &Config,
+    asked: &NetworkCreate,
+    allocated: &Allocated,
+) -> Result<Given, Failure> {
     let made = switch.network(&config.network, config.may_create).map_err(|error| {
         // The network may exist in a cluster that this node has yet to join.
         let info = error.is_not_found().then(|| switch.info().ok()).flatten();
@@ -109,6 +125,9 @@ fn attach(switch: &Switch, call: &Call, config: &Config, asked: &NetworkCreate) 
         labels.insert("io.kubernetes.pod.namespace".into(), namespace.clone());
     }
 
+    let gateways: Vec<IpAddr> =
+        made.ipam.config.iter().filter_map(|pool| pool.gateway.parse().ok()).collect();
+    let routes = allocated.routes_beside(&gateways);
     let wanted = Wanted {
         runtime: call.runtime(),
         container: call.id(),
@@ -127,11 +146,17 @@ fn attach(switch: &Switch, call: &Call, config: &Config, asked: &NetworkCreate) 
             egress: runtime.egress,
             is_bare,
             origin: config.name.clone(),
-            routes: Vec::new(),
+            routes: routes.clone(),
         },
         publish: runtime.publish.clone(),
     };
-    Ok(switch.attach(wanted)?)
+
+    let mut given = switch.attach(wanted)?;
+    for route in routes.into_iter().filter(|route| route.destination.prefix_len() == 0) {
+        given.interface.gateways.retain(|gateway| !route.destination.contains(gateway));
+        given.interface.gateways.push(route.gateway);
+    }
+    Ok(given)
 }
 
 /// Returns a predicate that matches the interface that the command applies to.

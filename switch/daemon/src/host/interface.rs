@@ -240,9 +240,12 @@ pub fn update(daemon: &Daemon, ns: &NetNs, link: &Link, attach: &Attach) {
         }
 
         // The daemon may have crashed before it moved a default route here. A container engine moves routes by itself.
-        let gateways = attach.gateways.iter().filter(|_| attach.backend != Backend::Engine);
-        for gateway in gateways.filter(|gateway| !applied.gateways.contains(gateway)) {
-            netlink::set_default_route(ns, link, *gateway)?;
+        if attach.backend != Backend::Engine {
+            let gateways =
+                routes::unless_replaced(daemon, &attach.container, &attach.interface, &attach.gateways);
+            for gateway in gateways.into_iter().filter(|gateway| !applied.gateways.contains(gateway)) {
+                netlink::set_default_route(ns, link, gateway)?;
+            }
         }
 
         if keeps_ipv6(link, attach) {
@@ -319,7 +322,8 @@ pub fn set_up(daemon: &Daemon, ns: &NetNs, name: &str, attach: &Attach) -> Resul
         netlink::set_checksum_offload(ns, name, false)?;
     }
 
-    let link = link_config(daemon, attach);
+    let gateways = routes::unless_replaced(daemon, &attach.container, &attach.interface, &attach.gateways);
+    let link = LinkConfig { gateways, ..link_config(daemon, attach) };
     // The gateway may be reachable only through an on-link route.
     if attach.routes.iter().any(|route| route.gateway.is_unspecified()) {
         netlink::configure(ns, name, &LinkConfig { gateways: Vec::new(), ..link.clone() })?;

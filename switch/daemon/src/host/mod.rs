@@ -218,7 +218,9 @@ impl Host {
 
         let daemon = Arc::clone(&self.daemon);
         let interfaces = interfaces.collect::<Vec<_>>();
-        let set = source.with(move |ns| interface::routes::set_defaults(&daemon, ns, &interfaces, routes));
+        let id = container.id;
+        let set =
+            source.with(move |ns| interface::routes::set_defaults(&daemon, ns, &id, &interfaces, routes));
         set.await?.map_err(|error| HostError::Routes { name, reason: error.to_string() })
     }
 

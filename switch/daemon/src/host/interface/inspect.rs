@@ -232,6 +232,15 @@ pub fn adapted(container: &Container, wanted: &Interface, present: &[Present]) -
     if !container.is_lab() {
         leave_to_engine(&mut adapted, present);
     }
+
+    // Podman and CNI runtimes may have requested another next hop for a default route.
+    if container.kind.runtime().is_some()
+        && let Some(here) = present.iter().find(|here| here.link.name == adapted.name)
+    {
+        adapted
+            .gateways
+            .retain(|gateway| here.gateways.iter().all(|other| other.is_ipv4() != gateway.is_ipv4()));
+    }
     adapted
 }
 

@@ -6,12 +6,14 @@
 
 use std::fs::{self, DirBuilder};
 use std::io::{ErrorKind, Result};
+use std::net::IpAddr;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use vswitch_netlink::{self as netlink, Link, NetlinkError};
 use vswitch_proto::api::Route;
 use vswitch_proto::command::options::IPV6_MTU_MIN;
+use vswitch_proto::id::ContainerId;
 use vswitch_state::plan::{Attach, DefaultRoute};
 use vswitch_sys::netns::NetNs;
 use vswitch_sys::replace;
@@ -23,6 +25,7 @@ use crate::shared::Daemon;
 pub fn set_defaults(
     daemon: &Daemon,
     ns: &NetNs,
+    container: &ContainerId,
     interfaces: &[Wanted],
     mut routes: Vec<DefaultRoute>,
 ) -> std::result::Result<(), NetlinkError> {
@@ -35,7 +38,9 @@ pub fn set_defaults(
         let Some(link) = identity::find(daemon, &links, wanted) else { continue };
         let own = routes.extract_if(.., |route| wanted.name.as_ref() == Some(&route.interface));
         let gateways: Vec<_> = own.map(|route| route.gateway).collect();
-        by_present_name.extend(gateways.iter().map(|gateway| (link.name.clone(), *gateway)));
+        let name = wanted.name.as_deref().unwrap_or(&link.name);
+        let used = unless_replaced(daemon, container, name, &gateways);
+        by_present_name.extend(used.into_iter().map(|gateway| (link.name.clone(), gateway)));
 
         let applied_mtu = Mark::of(link).and_then(|mark| mark.applied).map(|applied| applied.mtu);
         mtus.extend(applied_mtu.filter(|mtu| *mtu < link.mtu).map(|mtu| (link, mtu)));
@@ -54,6 +59,25 @@ pub fn set_defaults(
         follow_mtu(ns, link, mtu, mtu);
     }
     marks.into_iter().try_for_each(|(mark, name)| mark.write(ns, name))
+}
+
+/// Returns the `gateways` of an interface, except those that a container runtime has replaced with its own default route. They must not
+/// remain as a fallback, because IPv6 would use them whenever the other router is down.
+pub fn unless_replaced(
+    daemon: &Daemon,
+    container: &ContainerId,
+    interface: &str,
+    gateways: &[IpAddr],
+) -> Vec<IpAddr> {
+    let mut requested = kept(&daemon.container_dir(container), interface);
+    requested.retain(|route| {
+        route.destination.prefix_len() == 0
+            && route.metric.is_none_or(|metric| metric < netlink::ROUTE_METRIC)
+    });
+
+    let mut gateways = gateways.to_vec();
+    gateways.retain(|gateway| !requested.iter().any(|route| route.destination.contains(gateway)));
+    gateways
 }
 
 /// Puts the network's MTU on the routes of an interface that stays above it to keep IPv6, and removes it when the MTU has returned. The
