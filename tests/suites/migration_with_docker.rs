@@ -17,9 +17,11 @@ use vswitch_tests::pages::{Page, root};
 use vswitch_tests::wait::{DEADLINE, eventually, wait_until};
 use vswitch_tests::{Host, Lab};
 
+mod bridge_rules;
 mod fail2ban;
 mod kept_bridge;
 mod lost_settings;
+mod port_address;
 
 /// Time to wait for a connection that must not succeed.
 const SILENCE: Duration = Duration::from_millis(500);
@@ -37,6 +39,13 @@ impl Server {
 
     /// Creates a machine with this `daemon.json`.
     fn with_docker_settings(settings: &str) -> Server {
+        let server = Server::without_networks(settings);
+        server.docker.does(&["network", "create", "-d", "vswitch", "blue"]);
+        server
+    }
+
+    /// Creates a machine with this `daemon.json` that has never had a vswitch network.
+    fn without_networks(settings: &str) -> Server {
         let outside = Outside::new();
         let host = Host::with_docker_and_ufw();
         write_file(&host, "/etc/docker/daemon.json", settings);
@@ -44,7 +53,6 @@ impl Server {
         set_name_servers(&host, &[SERVER[0]]);
 
         let docker = Docker::beside(Lab::with(host, &["--docker-plugin"]));
-        docker.does(&["network", "create", "-d", "vswitch", "blue"]);
         Server { docker, outside }
     }
 

@@ -11,8 +11,11 @@ use vswitch_tests::{Cluster, Lab};
 
 const GOLDEN: &[u8] = include_bytes!("../golden/data-directory.tar.gz");
 
-/// A file that is newer than the archive.
-const DOCKER_ADDRESSES: &str = include_str!("../golden/docker-addresses.json");
+/// The files that are newer than the archive.
+const NEWER: [(Entry, &str); 2] = [
+    (list::DOCKER_ADDRESSES, include_str!("../golden/docker-addresses.json")),
+    (list::DOCKER_HOST, include_str!("../golden/docker-host.json")),
+];
 
 /// The files that only a CA rotation, a join or the cleanup after a leave reads.
 const UNREAD_AT_STARTUP: [Entry; 3] = [list::NEXT_AUTHORITY, list::JOINING, list::LEFT];
@@ -29,7 +32,9 @@ fn golden_host(cluster: &Cluster) -> Lab {
     let host = cluster.plug(1);
     let unpacked = host.run_with_input(&["tar", "-xzo", "-C", "/tmp"], GOLDEN);
     assert_eq!(unpacked.code, 0, "{unpacked:?}");
-    fs::write(host.path("/tmp/transient").join(list::DOCKER_ADDRESSES.name), DOCKER_ADDRESSES).unwrap();
+    for (file, content) in NEWER {
+        fs::write(host.path("/tmp/transient").join(file.name), content).unwrap();
+    }
     Lab::without_daemon(host, &["--node-name=host1", "--ports=tap", "--workers=1"])
 }
 

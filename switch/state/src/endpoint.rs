@@ -125,6 +125,11 @@ impl Member for Endpoint {
 pub(super) struct Allocation(Vec<(Endpoint, Option<Grant>)>);
 
 impl State {
+    /// Whether any container has ever had an interface on this node.
+    pub fn has_had_interfaces(&self) -> bool {
+        self.next_port > 0
+    }
+
     /// Allocates an endpoint for each of the container's `attachments`, without changing the state.
     pub(super) fn allocate(
         &self,

@@ -11,11 +11,7 @@ use super::{Server, assert_blocked, assert_connects, inline_code, listen, sectio
 
 const HEADING: &str = "Differences from the bridge";
 
-/// `default-network-opts` applies to new bridges, but not to the network `bridge`.
-const DOCKER_SETTINGS: &str = r#"{
-    "userland-proxy": false,
-    "default-network-opts": {"bridge": {"com.docker.network.bridge.host_binding_ipv4": "127.0.0.1"}}
-}"#;
+const DOCKER_SETTINGS: &str = r#"{"userland-proxy": false}"#;
 
 /// Options of `docker network create` for the page's shared network.
 const SHARED: &str =
@@ -33,7 +29,10 @@ fn each_lost_setting_has_a_remedy() {
     server.docker.sh(&format!("docker network create {SHARED} shared"));
 
     ipv6_clients_are_accepted(&server);
-    the_default_address_of_ports_is_ignored(&server);
+
+    server.docker.does(&["network", "create", "project"]);
+    server.start("old", &["--net=project"]);
+    server.start("moved", &["--net=shared"]);
     a_tunnel_needs_a_smaller_mtu(&server);
     outbound_rules_are_bypassed(&mut server);
 }
@@ -62,24 +61,6 @@ fn ipv6_clients_are_accepted(server: &Server) {
     let corrected = start(&["--net=shared", "-p", &inline_code(HEADING, ":25:25")]);
     assert_eq!(seen_client(server, &corrected, ipv4), SERVER[0]);
     assert_blocked(&client, ipv6);
-}
-
-fn the_default_address_of_ports_is_ignored(server: &Server) {
-    let client = server.outside.netns();
-    server.docker.does(&["network", "create", "project"]);
-    let _servers = [
-        server.start("old", &["--net=project", "-p", "7000:80"]),
-        server.start("moved", &["--net=shared", "-p", "7001:80"]),
-        server.start("corrected", &["--net=shared", "-p", &inline_code(HEADING, ":8000:80")]),
-    ]
-    .map(|netns| listen(&netns, 80));
-
-    assert_connects(&client, (address(0)[0], 7001).into());
-    assert_connects(&server.host_netns(), (Ipv4Addr::LOCALHOST, 8000).into());
-    for ip in address(0) {
-        assert_blocked(&client, (ip, 7000).into());
-        assert_blocked(&client, (ip, 8000).into());
-    }
 }
 
 fn a_tunnel_needs_a_smaller_mtu(server: &Server) {

@@ -6,6 +6,7 @@ use super::{Entry, Kind, Scope};
 pub const ALL: &[Entry] = &[
     DHCP_LEASES,
     DOCKER_ADDRESSES,
+    DOCKER_HOST,
     BLOCKED_PORTS,
     SILENT_NODES,
     UDP_CLIENTS,
@@ -40,6 +41,15 @@ pub const DOCKER_ADDRESSES: Entry = Entry {
     contents: "The [addresses that Docker's containers had](docker-plugin.md#ip-and-mac-addresses) in single-host networks when vswitchd \
         last stopped",
     if_lost: "Stopped Docker containers may get other addresses at their next start.",
+};
+
+pub const DOCKER_HOST: Entry = Entry {
+    name: "docker-host.json",
+    scope: Scope::Host,
+    kind: Kind::Hint,
+    contents: "The [default address](docker-plugin.md#default-address) of each Docker network's ports, and whether the host has passed \
+        the [check of `DOCKER-USER`](docker-plugin.md#rules-for-dockers-bridges)",
+    if_lost: "If daemon.json sets host_binding_ipv4, recreate Docker's vswitch networks, or their ports open on all addresses.",
 };
 
 pub const BLOCKED_PORTS: Entry = Entry {

@@ -23,6 +23,7 @@ use vswitch_proto::command::{PortRange, PortRequest, Protocol, PublishMode, Publ
 use vswitch_proto::id::{ContainerId, Name, PortId};
 use vswitch_proto::port_syntax;
 
+use super::docker_user;
 use super::error::HostError;
 use crate::handover;
 use crate::shared::published::{BoundPort, Open, Reserved, duplicate};
@@ -426,6 +427,10 @@ pub async fn publish(
     let problem = daemon.blocking(move |daemon| {
         let open = open_all(daemon, container, to, &ports);
         let problem = open.problem.clone();
+        if to.is_remote() && !open.sockets.is_empty() {
+            daemon.docker_host.pass_firewall_check();
+        }
+
         spare::set_open(daemon, container, Some(open));
         if let Some(clients) = daemon.saved_udp_clients.take(container, to) {
             // Ignore errors here: an unresponsive worker is reported on its next use.
@@ -491,14 +496,16 @@ fn open_all(daemon: &Daemon, container: ContainerId, to: PortId, ports: &[Publis
     known.extend_from_slice(own);
 
     let is_remote = to.is_remote();
+    let mut withheld = None;
     if is_remote {
         remote::block_used(daemon, ports);
+        withheld = docker_user::refusal(daemon);
     }
 
     let mut problem = None;
     let mut sockets = Vec::with_capacity(ports.len());
     for port in ports {
-        if is_remote && let Some(reason) = remote::blocked_reason(daemon, port) {
+        if is_remote && let Some(reason) = remote::blocked_reason(daemon, port).or(withheld.clone()) {
             problem.get_or_insert_with(|| {
                 format!("{name} is not reachable at {}: {reason}{OPT_OUT}", port.host())
             });

@@ -42,6 +42,12 @@ async fn create_checked(change: Change<'_>, mut request: NetworkCreate) -> Resul
     let kind = kind(&request)?;
     let has_allocator = request.ipam_driver.is_some() && kind.has_addresses();
 
+    let misplaced = request.ipam_options.iter().find(|(option, _)| NetworkOption::named(option).is_some());
+    if !has_allocator && let Some((option, value)) = misplaced {
+        let message = format!("{option} has no effect as an --ipam-opt: use -o {option}={value}");
+        return Err(error(ErrorKind::Invalid, message));
+    }
+
     if request.driver.as_deref() == Some("overlay") {
         if has_allocator {
             let message = "the cluster assigns the addresses of overlay networks: omit --ipam-driver, or use --ipam-driver \

@@ -21,6 +21,7 @@ use blocked_ports::BlockedPorts;
 use dead_taps::DeadTaps;
 use dhcp_leases::DhcpLeases;
 use disk::Disk;
+use docker_host::DockerHost;
 use engine_lists::EngineLists;
 use feed::Feed;
 use impairment_files::ImpairmentFiles;
@@ -52,6 +53,7 @@ pub mod blocked_ports;
 pub mod dead_taps;
 pub mod dhcp_leases;
 pub mod disk;
+pub mod docker_host;
 pub mod engine_lists;
 mod failure;
 pub mod feed;
@@ -100,6 +102,7 @@ pub struct Daemon {
     pub port_problems: PortProblems,
     pub published: Arc<Published>,
     pub blocked_ports: BlockedPorts,
+    pub docker_host: DockerHost,
     pub saved_udp_clients: SavedClients,
     pub impairment_files: ImpairmentFiles,
     pub port_readings: PortReadings,
@@ -145,6 +148,7 @@ impl Daemon {
             dhcp_leases,
             dead_taps: DeadTaps::default(),
             blocked_ports: BlockedPorts::load(&config.data_dir),
+            docker_host: DockerHost::load(&config.data_dir, &state, cluster.node().is_some()),
             saved_udp_clients: SavedClients::load(&config.data_dir),
             impairment_files: ImpairmentFiles::new(&config.data_dir),
             disk: Disk::new(&config.data_dir, Arc::clone(cluster.problems())),

@@ -1,10 +1,13 @@
-//! Finds policy routing rules (ip-rule(8), include/uapi/linux/fib_rules.h) and routes that prevent kernel offload.
+//! Finds policy routing rules (ip-rule(8), include/uapi/linux/fib_rules.h) and routes that prevent kernel offload, and the rules
+//! that are meant for a subnet of containers.
 
 use std::io;
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use nix::sys::socket::SockProtocol;
 use vswitch_fastpath::nat::policy::Obstacle;
+use vswitch_proto::address::overlap;
 use vswitch_proto::api::SocketReason;
 use vswitch_sys::ip::{MAIN_TABLE, ROUTE_HEADER_BYTES, Route};
 use vswitch_sys::netlink::{attribute, attributes, dump};
@@ -16,6 +19,7 @@ const GET_RULE: u16 = 34;
 
 /// Rule attributes (`FRA_*`). Routes use the same attribute number for their destination.
 const DESTINATION: u16 = 1;
+const SOURCE: u16 = 2;
 const PRIORITY: u16 = 6;
 const TABLE: u16 = 15;
 const SOURCE_PORTS: u16 = 23;
@@ -25,6 +29,12 @@ const DESTINATION_PORTS: u16 = 24;
 /// suppressors, table, padding, VRF, origin, IP protocol and ports. The lookup cannot account for the outgoing interface, the
 /// user, the DSCP or the flow label.
 const ALLOWED: [u16; 19] = [1, 2, 3, 4, 6, 10, 11, 13, 14, 15, 16, 18, 19, 21, 22, 23, 24, 28, 29];
+
+/// Flag of a rule that applies to the packets that it does not match (`FIB_RULE_INVERT`).
+const INVERTED: u32 = 2;
+
+/// Action of a rule that does nothing (`FR_ACT_NOP`).
+const NO_ACTION: u8 = 3;
 
 /// The tables `default`, `main` and `local`, which the kernel's built-in rules select.
 const BUILT_IN_TABLES: [u32; 3] = [253, MAIN_TABLE, 255];
@@ -37,6 +47,8 @@ pub(super) struct Rule {
     table: u32,
     pub(super) matches_ports: bool,
     is_allowed: bool,
+    /// The source prefix whose packets the rule keeps from the main table, unless the rule applies to all sources.
+    diverted: Option<IpNet>,
 }
 
 impl Rule {
@@ -45,11 +57,21 @@ impl Rule {
         let (header, rest) = message.split_first_chunk::<ROUTE_HEADER_BYTES>()?;
         let tos = header[3];
         let number = |kind| attribute(rest, kind)?.first_chunk().map(|bytes| u32::from_ne_bytes(*bytes));
+        let table = number(TABLE).unwrap_or(0);
+
+        let is_inverted = u32::from_ne_bytes(*header.last_chunk()?) & INVERTED != 0;
+        let mut diverted = None;
+        if !is_inverted && header[7] != NO_ACTION && table != MAIN_TABLE {
+            let source = attribute(rest, SOURCE).and_then(address);
+            diverted = source.and_then(|source| IpNet::new(source, header[2]).ok());
+        }
+
         Some(Rule {
             name: format!("ip {}rule {}", if is_ipv6 { "-6 " } else { "" }, number(PRIORITY).unwrap_or(0)),
-            table: number(TABLE).unwrap_or(0),
+            table,
             matches_ports: attributes(rest).any(|(kind, _)| matches!(kind, SOURCE_PORTS | DESTINATION_PORTS)),
             is_allowed: tos == 0 && attributes(rest).all(|(kind, _)| ALLOWED.contains(&kind)),
+            diverted,
         })
     }
 
@@ -63,6 +85,15 @@ impl Rule {
 /// Lists the rules of one IP version.
 pub(super) fn rules(is_ipv6: bool) -> io::Result<Vec<Rule>> {
     Ok(list(GET_RULE, is_ipv6)?.iter().filter_map(|message| Rule::parse(message, is_ipv6)).collect())
+}
+
+/// Describes the first rule that would divert packets from `subnet` if the host forwarded them, such as `ip rule 100 (from 10.0.0.0/8)`.
+pub fn rule_diverting(subnet: IpNet) -> Option<String> {
+    let rules = rules(subnet.addr().is_ipv6()).ok()?;
+    rules.iter().find_map(|rule| {
+        let source = rule.diverted.filter(|source| overlap(*source, subnet))?;
+        Some(format!("{} (from {source})", rule.name))
+    })
 }
 
 /// Describes, for each IP version, the first rule and the first route that prevent flows from being offloaded.
@@ -82,15 +113,16 @@ fn describe_route(message: &[u8], is_ipv6: bool) -> Option<String> {
     let prefix_length = message[1];
     let name = match attribute(&message[ROUTE_HEADER_BYTES..], DESTINATION) {
         None => format!("the {} default route", if is_ipv6 { "IPv6" } else { "IPv4" }),
-        Some(octets) => {
-            let address = match octets.first_chunk::<16>() {
-                Some(octets) => IpAddr::from(*octets),
-                None => IpAddr::from(*octets.first_chunk::<4>()?),
-            };
-            format!("the route to {address}/{prefix_length}")
-        }
+        Some(octets) => format!("the route to {}/{prefix_length}", address(octets)?),
     };
     Some(format!("{name} has {feature}"))
+}
+
+fn address(octets: &[u8]) -> Option<IpAddr> {
+    match octets.first_chunk::<16>() {
+        Some(octets) => Some(IpAddr::from(*octets)),
+        None => octets.first_chunk::<4>().map(|octets| IpAddr::from(*octets)),
+    }
 }
 
 fn list(kind: u16, is_ipv6: bool) -> io::Result<Vec<Vec<u8>>> {

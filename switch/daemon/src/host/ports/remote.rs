@@ -10,6 +10,7 @@ use vswitch_proto::command::{Protocol, PublishMode, PublishedPort};
 
 use super::process::{Owner, listeners, socket_owner};
 use super::{UNKNOWN, open};
+use crate::host::docker_user;
 use crate::shared::waits::Wanted;
 use crate::shared::{Daemon, error};
 
@@ -77,7 +78,7 @@ pub fn refusal(daemon: &Daemon, ports: &[(Protocol, u16)], is_named: bool) -> Op
     let ports = ports.iter().take(PUBLISHED_MAX).map(|(protocol, number)| cluster_port(*protocol, *number));
     let ports: Vec<PublishedPort> = ports.collect();
     block_used(daemon, &ports);
-    ports.iter().find_map(|port| blocked_reason(daemon, port))
+    ports.iter().find_map(|port| blocked_reason(daemon, port)).or_else(|| docker_user::refusal(daemon))
 }
 
 fn cluster_port(protocol: Protocol, host_port: u16) -> PublishedPort {

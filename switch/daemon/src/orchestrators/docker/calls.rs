@@ -7,7 +7,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use tokio::time::Instant;
 use vswitch_proto::api::Error;
-use vswitch_proto::docker::{Answer, Call, NETWORK_OPTION};
+use vswitch_proto::docker::{Answer, Call, NETWORK_OPTION, RequestPool};
 use vswitch_proto::id::Name;
 
 use super::address::{self, PoolId, asked_network, check_request};
@@ -39,20 +39,9 @@ pub async fn call(docker: &Docker, call: Call, until: Instant) -> Result<Answer,
         }
         Call::RequestPool(request) => {
             check_request(&request)?;
-            match asked_network(&request)? {
-                Some(name) => leased::request_pool(docker, &name, &request, until).await,
-                None => address::request_pool(control, request).await,
-            }
+            request_pool(docker, request, until).await
         }
-        Call::ReleasePool(request) => match request.pool.parse()? {
-            PoolId::Local(subnet) => address::release_pool(control, subnet).await,
-            // Keep an overlay network that was already created, since other hosts may use it.
-            PoolId::Cluster { network, subnet } => {
-                docker.planned.forget(&network, &subnet);
-                Ok(Answer::NOTHING)
-            }
-            PoolId::Former { .. } => Ok(Answer::NOTHING),
-        },
+        Call::ReleasePool(request) => release_pool(docker, request.pool.parse()?).await,
         Call::RequestAddress(request) => {
             let pool = match request.pool.parse()? {
                 PoolId::Local(subnet) if request.options.mac.is_some() => {
@@ -84,6 +73,35 @@ pub async fn call(docker: &Docker, call: Call, until: Instant) -> Result<Answer,
                 pool => leased::release_address(docker, pool, request.address, until).await,
             }
         }
+    }
+}
+
+async fn request_pool(docker: &Docker, request: RequestPool, until: Instant) -> Result<Answer, Error> {
+    let options = request.options.clone();
+    let answer = match asked_network(&request)? {
+        Some(name) => leased::request_pool(docker, &name, &request, until).await?,
+        None => address::request_pool(&docker.control, request).await?,
+    };
+
+    if let Answer::Pool(pool) = &answer {
+        docker.unchecked.add_pool(pool.subnet, options);
+    }
+    Ok(answer)
+}
+
+async fn release_pool(docker: &Docker, pool: PoolId) -> Result<Answer, Error> {
+    match pool {
+        PoolId::Local(subnet) => {
+            docker.unchecked.forget_pool(&subnet);
+            address::release_pool(&docker.control, subnet).await
+        }
+        // Keep an overlay network that was already created, since other hosts may use it.
+        PoolId::Cluster { network, subnet } => {
+            docker.unchecked.forget_pool(&subnet);
+            docker.planned.forget(&network, &subnet);
+            Ok(Answer::NOTHING)
+        }
+        PoolId::Former { .. } => Ok(Answer::NOTHING),
     }
 }
 

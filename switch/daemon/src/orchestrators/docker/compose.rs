@@ -33,7 +33,8 @@ pub fn missing_aliases(
 
         // Compose recreates only its project's networks. A container may have joined others with `docker network connect` or
         // `network_mode`, which set no alias either.
-        if inventory.projects.get(network) == Some(&service.project) {
+        let project = inventory.networks.get(network).and_then(|network| network.project.as_ref());
+        if project == Some(&service.project) {
             warnings.insert(format!(
                 "the name {alias} does not lead to Docker container {name} in network {}, because the container was connected \
                  without its aliases: run `docker compose up -d --force-recreate` in project {}",

@@ -95,7 +95,10 @@ async fn replace_ports(
     let siblings: Vec<&Container> = siblings(&state, held).collect();
     let elsewhere: Vec<PublishedPort> = siblings.iter().flat_map(|sibling| host_ports(sibling)).collect();
     let families = Families::of(options, &elsewhere);
-    let requests = options.ports.iter().map(request).collect::<Result<Vec<_>, _>>()?;
+    let default_address = held.docker_network().and_then(|id| control.daemon.docker_host.port_address(id));
+    let bindings =
+        options.ports.iter().map(|port| PortBinding { host_ip: port.host_ip.or(default_address), ..*port });
+    let requests = bindings.map(|binding| request(&binding)).collect::<Result<Vec<_>, _>>()?;
     let requests: Vec<_> = requests.into_iter().filter_map(|request| families.limit(request)).collect();
 
     let has_ipv6 = blocking(has_ipv6).await;

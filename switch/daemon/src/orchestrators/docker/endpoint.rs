@@ -25,7 +25,7 @@ use super::conflicts::remove_orphaned;
 use super::lan::{IP_OPTION, prepare_attachment};
 use super::leased::{gone, in_time};
 use super::sysctls::frees_ipv6;
-use super::{Docker, conflict, container_of, invalid, provisional_name, unknown_network};
+use super::{Docker, conflict, container_of, invalid, mistakes, provisional_name, unknown_network};
 use crate::control::Control;
 use crate::control::change::{Change, Turn, in_turn};
 use crate::control::commit::{commit, record};
@@ -66,8 +66,9 @@ pub async fn create(
     let mut chosen_mac = None;
     // Docker may repeat the call, so the endpoint may already exist.
     if endpoint_in(control, &request.network, &request.endpoint)?.is_none() {
-        // `remove_orphaned` has its own timeout, so extend the deadline by the time that it takes.
+        // These two steps have their own timeouts, so extend the deadline by the time that they take.
         let begun = Instant::now();
+        mistakes::check_endpoint(docker, &request).await?;
         remove_orphaned(docker, &request).await;
         lease_without_addresses(&mut change, &request, until + begun.elapsed()).await?;
         wanted = Some(new_attachment(&mut change, &request, &mut chosen_mac).await?);

@@ -87,8 +87,6 @@ pub struct EngineInventory {
     pub unready: BTreeMap<EndpointId, Unready>,
     /// The service of each container of `docker compose up`.
     pub services: BTreeMap<ContainerId, ComposeService>,
-    /// The project of each network that Compose has created.
-    pub projects: BTreeMap<NetworkId, String>,
     /// The names of the internal networks, in lowercase.
     pub internal_networks: BTreeSet<String>,
 }
@@ -106,6 +104,9 @@ pub struct EngineNetwork {
     /// The network's subnets, from any IPAM driver. They cannot be filtered by driver, because the daemon does not know the name
     /// under which Docker has registered this plugin. That name depends on the plugin's socket.
     pub pools: Vec<IpNet>,
+    pub ipam_options: BTreeMap<String, String>,
+    /// The project, if Compose has created the network.
+    pub project: Option<String>,
 }
 
 #[derive(Debug, Clone)]
@@ -228,9 +229,6 @@ impl EngineClient {
             }
             if let Ok(id) = network.id.parse() {
                 inventory.networks.insert(id, network.checked());
-                if let Some(project) = network.labels.and_then(|labels| labels.project) {
-                    inventory.projects.insert(id, project);
-                }
             }
         }
 
@@ -288,6 +286,10 @@ impl EngineClient {
         }
 
         Ok(inventory)
+    }
+
+    pub async fn network(&self, network: &NetworkId) -> Result<EngineNetwork, EngineError> {
+        Ok(self.json::<ListedNetwork>(&format!("/networks/{network}")).await?.checked())
     }
 
     /// Fetches a network's endpoints from Docker. Unlike the container list, the result includes containers that are still
@@ -439,6 +441,7 @@ struct ListedNetwork {
 #[serde(rename_all = "PascalCase", default)]
 struct Ipam {
     config: Option<Vec<IpamConfig>>,
+    options: Option<BTreeMap<String, String>>,
 }
 
 #[derive(Deserialize, Default)]
@@ -451,7 +454,9 @@ impl ListedNetwork {
     fn checked(&self) -> EngineNetwork {
         let config = self.ipam.as_ref().and_then(|ipam| ipam.config.as_ref()).into_iter().flatten();
         let pools = config.filter_map(|c| c.subnet.parse().ok()).collect();
-        EngineNetwork { name: self.name.parse().ok(), pools }
+        let ipam_options = self.ipam.as_ref().and_then(|ipam| ipam.options.clone()).unwrap_or_default();
+        let project = self.labels.as_ref().and_then(|labels| labels.project.clone());
+        EngineNetwork { name: self.name.parse().ok(), pools, ipam_options, project }
     }
 }
 

@@ -175,6 +175,7 @@ async fn follow(
 
     let mut warnings = missing_aliases(&state, &inventory, &known.members);
     warnings.extend(ignored_addresses(&docker.control.snapshot(), &inventory));
+    warnings.extend(super::mistakes::warnings(&docker.control.daemon, &inventory));
     docker.control.daemon.engine_lists.set_warnings(warnings);
 
     let due = known.missing.due(&orphans::missing(&state, &inventory), grace, Instant::now());

@@ -23,6 +23,7 @@ use crate::shared::error;
 
 mod address;
 mod aliases;
+mod bridge_rules;
 mod calls;
 mod cluster_ports;
 mod compose;
@@ -30,12 +31,14 @@ mod conflicts;
 mod connectivity;
 mod endpoint;
 mod engine;
+mod engine_config;
 mod families;
 mod inventory;
 mod kept_rules;
 mod lan;
 mod leased;
 mod liveness;
+mod mistakes;
 mod network;
 mod orphans;
 mod planned;
@@ -50,6 +53,7 @@ pub use inventory::ask_engine;
 pub use lan::reclaim_after_reboot;
 pub use plugin::{Plugin, refuse_waiting_calls, start};
 
+use mistakes::Unchecked;
 use planned::Planned;
 
 /// Handle to everything that plugin calls and inventories need. Cheap to clone; each connection has its own.
@@ -57,7 +61,10 @@ use planned::Planned;
 pub struct Docker {
     control: Control,
     planned: Arc<Planned>,
+    unchecked: Arc<Unchecked>,
     calls: Arc<Notify>,
+    /// ID of the process that has opened this connection, if it is in the daemon's PID namespace.
+    caller: Option<i32>,
     /// The stops in single-host networks. The allocator tracks those in shared networks.
     stops: Arc<Mutex<Stops<IpAddr>>>,
 }
@@ -65,7 +72,14 @@ pub struct Docker {
 impl Docker {
     pub fn new(control: Control) -> Docker {
         let stops = Arc::new(Mutex::new(saved_addresses::load(&control.daemon.config.data_dir)));
-        Docker { control, planned: Arc::default(), calls: Arc::default(), stops }
+        Docker {
+            control,
+            planned: Arc::default(),
+            unchecked: Arc::default(),
+            calls: Arc::default(),
+            caller: None,
+            stops,
+        }
     }
 
     /// Saves the addresses that container names have had, for the next daemon. Blocks.
@@ -75,8 +89,8 @@ impl Docker {
 
     /// Returns a copy of this handle for one connection to the plugin socket. The semaphore `permits` limits how many changes the
     /// connection can have in progress at once.
-    fn of(&self, permits: Arc<Semaphore>) -> Docker {
-        Docker { control: self.control.of(permits), ..self.clone() }
+    fn of(&self, permits: Arc<Semaphore>, caller: Option<i32>) -> Docker {
+        Docker { control: self.control.of(permits), caller, ..self.clone() }
     }
 }
 

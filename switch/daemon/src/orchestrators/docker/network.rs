@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use tokio::time::Instant;
-use vswitch_proto::api::Error;
+use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_proto::command::options::permissions::check_none_omitted;
 use vswitch_proto::command::options::{NetworkOption, is_reserved};
 use vswitch_proto::command::{
@@ -19,11 +19,12 @@ use super::address::{parse_name, take_subnets_from_forgotten};
 use super::leased::{ask, differs, search_shared, settle_by, shared_network};
 use super::planned::Planned;
 use super::shared_pools::{bound_network, create_overlay};
-use super::{Docker, invalid, lan, provisional_name};
+use super::{Docker, bridge_rules, engine_config, invalid, lan, provisional_name};
 use crate::control::change::{Change, in_turn};
 use crate::control::commit::commit;
 use crate::control::order::Subject;
 use crate::networks::reclaim::remove_with_endpoints;
+use crate::shared::{blocking, error};
 use vswitch_state::egress::{check_prefix_options, normalize_options};
 use vswitch_state::plan::Settings;
 use vswitch_state::{Network, Snapshot};
@@ -41,9 +42,55 @@ pub async fn create(
     check_prefix_options(&request.options.generic).map_err(invalid)?;
 
     normalize_options(&mut request.options.generic);
-    let mut kind = take_kind(&mut request)?;
-
+    let kind = take_kind(&mut request)?;
+    let network = request.network;
     let bound = request.options.generic.get(NETWORK_OPTION).map(|name| parse_name(name)).transpose()?;
+
+    let daemon = &docker.control.daemon;
+    let seen = daemon.snapshot();
+    // Docker may repeat the call.
+    if seen.local.docker_network(&network).is_some() {
+        return add(docker, request, kind, bound, until).await;
+    }
+
+    let shared = bound.as_ref().and_then(|name| shared_network(&seen, name));
+    let is_new_overlay = bound.is_some() && shared.is_none();
+    if is_new_overlay {
+        docker.unchecked.check_pool_options(&request)?;
+    }
+    let replaces_bridge = bridge_rules::replaces_bridge(docker, &request, kind, shared);
+    if replaces_bridge {
+        bridge_rules::check(docker, &request, shared).await?;
+    }
+
+    let caller = docker.caller;
+    if let Some(address) = blocking(move || engine_config::port_address(caller)).await {
+        let stored = daemon.docker_host.set_port_address(network, address);
+        stored.map_err(|failure| error(ErrorKind::Failed, failure.to_string()))?;
+    }
+
+    let done = add(docker, request, kind, bound, until).await;
+    let state = daemon.state();
+    if state.docker_network(&network).is_none() {
+        daemon.docker_host.forget_network(&network);
+        return done;
+    }
+
+    if replaces_bridge {
+        daemon.docker_host.pass_firewall_check();
+    }
+    docker.unchecked.add_network(&state, network, is_new_overlay);
+    done
+}
+
+/// Does the work of [`create`] for a request that has passed its checks. `bound` is the name of the overlay network.
+async fn add(
+    docker: &Docker,
+    mut request: docker::CreateNetwork,
+    mut kind: NetworkKind,
+    bound: Option<Name>,
+    until: Instant,
+) -> Result<Answer, Error> {
     let made = match &bound {
         Some(name) if kind.has_addresses() => create_overlay(docker, name, &request, until).await?,
         Some(name) => {
@@ -103,6 +150,7 @@ pub async fn delete(docker: &Docker, network: NetworkId, until: Instant) -> Resu
             if turn.control.state().docker_network(&network).is_some() {
                 remove_with_endpoints(&turn.control, &network, turn.id).await?;
             }
+            turn.control.daemon.docker_host.forget_network(&network);
             Ok(Answer::NOTHING)
         })
         .await;

@@ -87,7 +87,8 @@ pub async fn serve(listener: UnixListener, docker: Docker) {
         match admitted {
             Ok(connection) => match refuse_container_client(&docker.control, &stream) {
                 Ok(()) => {
-                    let docker = docker.of(connection.changes());
+                    let caller = stream.peer_cred().ok().and_then(|peer| peer.pid()).filter(|pid| *pid > 0);
+                    let docker = docker.of(connection.changes(), caller);
                     connections.spawn(task::boxed(serve_connection(stream, connection, docker)));
                 }
                 Err(error) => turn_away(&mut connections, &gate, stream, error.message),
