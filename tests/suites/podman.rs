@@ -4,4 +4,5 @@ vswitch_needs::needs!(Root);
 
 mod client_addresses;
 mod names;
+mod restrictions;
 mod with_podman;

@@ -55,6 +55,8 @@ mod ports;
 mod replicas;
 #[path = "resolver.rs"]
 mod resolver;
+#[path = "restrictions.rs"]
+mod restrictions;
 #[path = "run_flags.rs"]
 mod run_flags;
 #[path = "services.rs"]

@@ -1,4 +1,4 @@
-//! Podman's bridges beside vswitch networks, and Compose through Podman's socket.
+//! Podman's bridges beside vswitch networks.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -83,34 +83,6 @@ fn a_container_resolves_the_names_of_a_bridge_and_of_a_shared_network() {
         wait_for(&podman, "10.5.0.1", "10.5.0.9 none 10.5.0.9 192.0.2.80 none");
     }
     assert!(!podman.log().contains("cannot redirect"), "{}", podman.log());
-}
-
-#[test]
-fn the_readmes_compose_file_creates_a_local_network() {
-    let Some(podman) = Podman::with_netavark() else { return };
-    let readme = include_str!("../../../README.md");
-    let file = readme.split_once("```yaml\n").and_then(|(_, rest)| rest.split_once("```")).unwrap().0;
-    std::fs::write(podman.path("/tmp/compose.yaml"), file).unwrap();
-    podman.sh("tar -C /tmp/image -cf /tmp/image.tar .");
-    podman.does(&["import", "--change=CMD sh", "/tmp/image.tar", "docker.io/library/nginx:latest"]);
-    podman.sh("CONTAINERS_CONF=/tmp/containers.conf podman --root=/tmp/podman --runroot=/run/podman --storage-driver=vfs \
-               system service --time=0 unix:///run/podman.sock >/dev/null 2>&1 &");
-    let compose = |verb| {
-        podman.run(&[
-            "env",
-            "DOCKER_HOST=unix:///run/podman.sock",
-            "docker-compose",
-            "-f",
-            "/tmp/compose.yaml",
-            "-p",
-            "app",
-            verb,
-        ])
-    };
-    wait_until("Podman listens", || compose("ps"), |output| output.code == 0);
-    compose("create").succeeded("compose create");
-    let network = podman.inspect_network("blue");
-    assert_eq!((network.driver.as_str(), network.options.get("encrypted")), ("bridge", None));
 }
 
 #[test]

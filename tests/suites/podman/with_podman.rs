@@ -237,7 +237,15 @@ fn networks_of_podman_say_what_is_wrong() {
     podman.creates_network(prefix, "10.77.0.0/24");
     assert_eq!(podman.inspect_network(prefix).name, prefix);
     // An existing vswitch network is used as it is.
-    let created = ["network", "create", "-d", "vswitch", "-o", "vswitch.network=blue", "mine"];
+    let created = [
+        "network",
+        "create",
+        "-d",
+        "vswitch",
+        "--opt=vswitch.network=blue",
+        "--opt=vswitch.driver=bridge",
+        "mine",
+    ];
     podman.does(&created);
     assert!(podman.does(&["network", "inspect", "mine"]).contains("10.5.0.0/24"));
     // Repeating a command reuses the network that it created the first time.
