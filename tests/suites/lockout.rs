@@ -30,7 +30,7 @@ fn node_names(lab: &Lab) -> String {
     lab.ok(&["node", "ls", "--format={{.Hostname}}"])
 }
 
-fn assert_admit_nobody(lab: &Lab, tokens: &[String]) {
+fn assert_tokens_are_refused(lab: &Lab, tokens: &[String]) {
     for token in tokens {
         let refused = lab.ctl_with_quorum(&["cluster", "join", "--token", token, "10.8.0.1"]);
         assert_says(&refused.stderr, &["join token"]);
@@ -81,7 +81,7 @@ fn a_stolen_voter_is_locked_out_although_another_node_is_off() {
     cluster.labs[STOLEN].start();
     assert_says(&wait_until_fenced(&cluster, STOLEN), &["was removed"]);
     cluster.labs[STOLEN].ok(&["cluster", "leave", "--force"]);
-    assert_admit_nobody(&cluster.labs[STOLEN], &old_tokens);
+    assert_tokens_are_refused(&cluster.labs[STOLEN], &old_tokens);
 
     cluster.labs[OFF].start();
     for index in [0, 1, OFF] {
@@ -114,7 +114,7 @@ fn a_stolen_learner_is_locked_out_while_it_runs() {
 
     wait_until_fenced(&cluster, 1);
     assert_says(&stolen.ctl(&["cluster", "leave", "--force"]).stderr, &["node rm --force --keep-tokens"]);
-    assert_admit_nobody(stolen, &old_tokens);
+    assert_tokens_are_refused(stolen, &old_tokens);
     join_as_learner(&cluster, 1);
 }
 
@@ -175,7 +175,7 @@ fn a_recovery_locks_the_lost_voter_out() {
 
     wait_until_fenced(&cluster, 1);
     cluster.labs[1].ok(&["cluster", "leave", "--force"]);
-    assert_admit_nobody(&cluster.labs[1], &old_tokens);
+    assert_tokens_are_refused(&cluster.labs[1], &old_tokens);
     cluster.join(1);
     cluster.wait_until_settled();
 }
@@ -194,7 +194,7 @@ fn the_daemon_completes_a_recovery_that_was_interrupted_after_the_log() {
     ));
     cluster.labs[0].start();
 
-    assert_admit_nobody(&cluster.labs[1], &[old_token]);
+    assert_tokens_are_refused(&cluster.labs[1], &[old_token]);
     cluster.join(1);
     cluster.wait_until_settled();
 }

@@ -92,7 +92,7 @@ pub struct RecoverArguments {
     /// Confirm that the other nodes, and any state that only they hold, are discarded
     #[arg(long)]
     pub force_new_cluster: bool,
-    /// Somebody else may have another node: also replace the certificate authority and both join tokens
+    /// Another node may be lost or stolen: also replace the certificate authority and both join tokens
     #[arg(long, conflicts_with = "keep_tokens")]
     pub lost: bool,
     /// The other nodes are in safe hands or wiped: keep the certificate authority and the join tokens

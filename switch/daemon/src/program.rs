@@ -138,7 +138,7 @@ fn recover(words: impl Iterator<Item = OsString>, commit: &str) -> ExitCode {
 
     if !arguments.lost && !arguments.keep_tokens {
         return usage(
-            "the other nodes could join again with their tokens: add --lost if somebody else may have one of them, which replaces \
+            "the other nodes could join again with their tokens: add --lost if one of them may be lost or stolen, which replaces \
              the CA and both join tokens, or else --keep-tokens",
         );
     }

@@ -320,7 +320,7 @@ fn detach_actions(
         }
 
         // A previous daemon has left this dead interface.
-        if let Some(after) = dead(new, id).filter(|_| !stays) {
+        if !stays && let Some(after) = dead(new, id) {
             add(after, true);
         }
     }

@@ -165,7 +165,7 @@ pub struct RemoveArgs {
     /// Remove nodes even if they are still reachable or have endpoints
     #[arg(short, long)]
     pub force: bool,
-    /// Somebody else may have the machine: also replace the certificate authority and both join tokens (implies --force)
+    /// The machine may be lost or stolen: also replace the certificate authority and both join tokens (implies --force)
     #[arg(long, conflicts_with = "keep_tokens")]
     pub lost: bool,
     /// The machine is in safe hands or wiped: keep the certificate authority and the join tokens
@@ -305,7 +305,7 @@ pub struct RecoverArgs {
     /// Confirm that the other nodes, and any state that only they hold, are discarded
     #[arg(long, required = true)]
     pub force_new_cluster: bool,
-    /// Somebody else may have another node: also replace the certificate authority and both join tokens
+    /// Another node may be lost or stolen: also replace the certificate authority and both join tokens
     #[arg(long, conflicts_with = "keep_tokens")]
     pub lost: bool,
     /// The other nodes are in safe hands or wiped: keep the certificate authority and the join tokens

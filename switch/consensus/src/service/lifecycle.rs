@@ -547,7 +547,7 @@ impl ClusterHandle {
         Ok(refusal)
     }
 
-    /// Returns the warning for a node that has joined as a node behind NAT, because nobody could connect to its `address`.
+    /// Returns the warning for a node that has joined as a node behind NAT, because no other node could connect to its `address`.
     fn warn_of_nat(&self, address: SocketAddr) -> String {
         let remedy = match self.state().relays() {
             Some(_) => {

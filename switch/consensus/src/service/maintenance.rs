@@ -62,7 +62,7 @@ impl Member {
         let Some(role) = state.node(self.node).map(|node| node.role) else { return Ok(()) };
         let Some(authorities) = state.authorities() else { return Ok(()) };
 
-        // Until `update_trust` has closed them, connections may belong to somebody who has only the previous key. With the new key,
+        // Until `update_trust` has closed them, connections may belong to an attacker with the previous CA key. With the new key,
         // this node would answer their requests for it and for certificates.
         let has_reconnected = self.identity().trusted.first() == Some(&authorities.current);
 
@@ -201,7 +201,7 @@ impl Member {
         }
         let before = std::mem::replace(&mut *lock(&self.identity), identity.clone());
 
-        // A connection or a tunnel key may be shared with somebody who has only the key of the previous CA.
+        // A connection or a tunnel key may be shared with an attacker who has the previous CA key.
         if before.trusted != identity.trusted
             && let Some(transport) = self.transport()
         {

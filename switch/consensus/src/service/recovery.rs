@@ -16,7 +16,7 @@ use crate::identity::{Authority, Identity, IdentityError, new_key, remove};
 use crate::log::{InitialLog, Store, create};
 use crate::transport::wire::Refusal;
 
-/// What a recovery does with the join tokens and the CA from which they derive.
+/// Whether a recovery keeps or replaces the CA, and with it the join tokens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Tokens {
     Keep,

@@ -238,7 +238,10 @@ pub fn disconnect_command(view: View<'_>, container: &Container, network: &Netwo
 /// Checks that a container's new network does not contain the address of one of its dead interfaces, which would keep the subnet's
 /// traffic. The state does not record the prefix length of such an address.
 fn check_dead_interfaces(view: View<'_>, container: &Container, new: &Attachment) -> Result<(), Error> {
-    let Some(network) = view.network(&new.network).filter(|_| !new.is_bare) else { return Ok(()) };
+    if new.is_bare {
+        return Ok(());
+    }
+    let Some(network) = view.network(&new.network) else { return Ok(()) };
 
     for endpoint in view.local.endpoints_of(&container.id).filter(|other| other.network != network.id) {
         let mut addresses = view.dead_interface(endpoint).into_iter().flat_map(Interface::addresses);

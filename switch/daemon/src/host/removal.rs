@@ -100,7 +100,9 @@ impl Removals {
         };
         self.remove(old).await;
 
-        if let Some(container) = state.container(&detach.container).filter(|_| detach.is_kept) {
+        if detach.is_kept
+            && let Some(container) = state.container(&detach.container)
+        {
             self.reopen_taps(container, detach.interfaces).await;
         }
     }

@@ -13,7 +13,7 @@ use crate::client::{Call, Client};
 use crate::commands::outcome::for_each;
 use crate::failure::{CONFLICT, Failure, complain, print, warn};
 
-const UNDECIDED: &str = "a removed machine could join again with its token: add --lost if somebody else may have it, which \
+const UNDECIDED: &str = "a removed machine could join again with its token: add --lost if it may be lost or stolen, which \
     replaces the CA and both join tokens, or else --keep-tokens";
 
 const FORMER_VOTER: &str = "a former voter may have kept the cluster's CA key, with which it can pose as any node in encrypted \

@@ -28,8 +28,8 @@ pub fn refusal(message: &[u8]) -> Option<Vec<u8>> {
     }
 
     let has_one_question = header[4..6] == [0, 1];
-    let question =
-        name_bytes(body).filter(|_| has_one_question).and_then(|name| body.get(..name + KIND_BYTES));
+    let name = if has_one_question { name_bytes(body) } else { None };
+    let question = name.and_then(|name| body.get(..name + KIND_BYTES));
     let code = if flags & OPCODE != 0 {
         Code::NOT_IMPLEMENTED
     } else if question.is_none() {
