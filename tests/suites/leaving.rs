@@ -24,6 +24,8 @@ use vswitch_tests::{Cluster, Lab};
 use crate::encryption::{MARKER, SetOnDrop};
 use crate::procedures::arguments;
 
+mod reboot;
+
 with_each_interface! {
     containers_and_the_host_send_nothing_unencrypted,
     a_dead_interface_is_deleted_with_its_endpoint,
@@ -40,21 +42,29 @@ pub const DISTANT: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 80);
 pub fn two_nodes(arguments: &[&str]) -> Cluster {
     let cluster = Cluster::with(2, arguments);
     let [voter, learner] = &cluster.labs[..] else { panic!("there are two") };
+    add_default_routes(learner);
+    found(voter, learner, &[]);
+    cluster
+}
+
+fn add_default_routes(lab: &Lab) {
+    lab.sh(&format!("ip route add default via {}; ip route add default via {}", address(0), address_v6(0)));
+}
+
+/// Creates the cluster of [`two_nodes`], with further options for `blue`.
+fn found(voter: &Lab, learner: &Lab, options: &[&str]) {
     voter.ok(&["cluster", "init"]);
     join(voter, learner);
-    learner.sh(&format!(
-        "ip route add default via {}; ip route add default via {}",
-        address(0),
-        address_v6(0)
-    ));
 
     let subnets = [&format!("--subnet={SUBNET}"), "--ipv6", "--subnet=fd05::/64"];
     voter.ok_again(
-        &[&["network", "create", "-d", "overlay", "-o", "encrypted"], &subnets[..], &["blue"]].concat(),
+        &[&["network", "create", "-d", "overlay", "-o", "encrypted"], &subnets[..], options, &["blue"]]
+            .concat(),
     );
-    cluster.wait_until_equal();
     voter.run_idle("receiver", &["--net=blue"]);
-    cluster
+
+    let networks = || learner.ctl(&["network", "ls", "--format={{.Name}}"]).stdout;
+    wait_until("the learner knows the network", networks, |names| names.contains("blue"));
 }
 
 pub fn join(voter: &Lab, learner: &Lab) {
@@ -68,6 +78,13 @@ pub fn remove(voter: &Lab, learner: &Lab) {
     voter.ok_again(&["node", "rm", "--force", "--keep-tokens", "host1"]);
     let status = || learner.http("GET", "/v1/cluster?stale=true", "").parsed::<ClusterStatus>();
     wait_until("the node is fenced", status, |status| status.membership == Membership::Fenced);
+}
+
+/// Restarts a node with a damaged identity, so that it has no cluster state.
+pub fn damage(lab: &mut Lab) {
+    lab.kill9();
+    lab.sh(&format!("echo damaged >{DATA_DIR}/cluster/identity"));
+    lab.start();
 }
 
 /// Opens a packet socket on the second machine's cable.
@@ -290,12 +307,12 @@ fn a_dead_interface_is_deleted_with_its_endpoint(ports: &str) {
         &["the host's traffic", "`vswitchctl network disconnect blue host`"],
     );
 
-    // The host's dead interface is no foreign route, but a container cannot have the subnet twice.
-    let created = lab.ctl(&["network", "create", "-d", "overlay", "--subnet", SUBNET, "green"]);
+    // The host's dead interface is no foreign route, but a container cannot have a part of the subnet twice.
+    let created = lab.ctl(&["network", "create", "-d", "overlay", "--subnet=10.5.0.128/25", "green"]);
     assert_eq!((created.code, created.stderr.as_str()), (0, ""));
     for name in ["c", "host"] {
         let refusal = lab.fails(&["network", "connect", "green", name], 4);
-        assert_says(&refusal, &["former cluster", "overlaps with network green"]);
+        assert_says(&refusal, &[SUBNET, "former cluster", "overlaps with network green"]);
         lab.ok(&arguments(remedy(&refusal)));
     }
 
@@ -349,9 +366,7 @@ fn a_node_with_damaged_files_sends_nothing_unencrypted() {
 
     traffic.during(&uplink, || {
         traffic.assert_delivered("the start");
-        lab.kill9();
-        lab.sh(&format!("echo damaged >{DATA_DIR}/cluster/identity"));
-        lab.start();
+        damage(lab);
         traffic.assert_secret("the damage");
 
         lab.ok(&["cluster", "leave", "--force"]);

@@ -12,9 +12,10 @@ use vswitch_tests::{Cluster, Lab};
 const GOLDEN: &[u8] = include_bytes!("../golden/data-directory.tar.gz");
 
 /// The files that are newer than the archive.
-const NEWER: [(Entry, &str); 2] = [
+const NEWER: [(Entry, &str); 3] = [
     (list::DOCKER_ADDRESSES, include_str!("../golden/docker-addresses.json")),
     (list::DOCKER_HOST, include_str!("../golden/docker-host.json")),
+    (list::OVERLAY_SUBNETS, include_str!("../golden/overlay-subnets.json")),
 ];
 
 /// The files that only a CA rotation, a join or the cleanup after a leave reads.

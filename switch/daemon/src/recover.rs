@@ -23,8 +23,7 @@ use vswitch_proto::id::ContainerId;
 
 use crate::config::Config;
 use crate::containers::lifecycle::{
-    Event, check_namespaces, clean_up, notify, record_exit, remove_exited, restart_after_boot, start_command,
-    watch,
+    check_namespaces, clean_up, record_exit, remove_exited, restart_after_boot, start_command, watch,
 };
 use crate::control::Control;
 use crate::control::commit::propose_or_defer;
@@ -42,8 +41,9 @@ use crate::networks::subnets;
 use crate::orchestrators::docker;
 use crate::shared::published::Reserved;
 use crate::shared::waits::{Pauses, Wanted};
-use crate::shared::{blocking, random_request_id};
+use crate::shared::{blocking, overlay_subnets, random_request_id};
 use vswitch_runtime::{Found, Shim, files};
+use vswitch_state::known_overlays::attached_networks;
 use vswitch_state::plan::ends;
 use vswitch_state::{Phase, State};
 use vswitch_sys::netns::NetNs;
@@ -70,6 +70,8 @@ pub async fn recover(control: &Control) -> anyhow::Result<()> {
         }
     }
 
+    remember_overlays(control).await;
+
     let before = control.snapshot();
     find_shims(control).await;
     finish_adoptions(control).await;
@@ -77,11 +79,6 @@ pub async fn recover(control: &Control) -> anyhow::Result<()> {
     vm::remove_orphans(&control.daemon.config, &control.state());
     orphans::remove_from_host(&control.daemon, &control.state()).await;
     remove_exited(control).await;
-
-    if let Some(host) = control.state().host_port().map(|host| host.id) {
-        // A reboot gives the host a new network namespace, so the host's own switch port must be reconnected.
-        notify(control, host, Event::NamespaceLost).await;
-    }
 
     // At this point, containers that exited in the last reboot are marked as exited, and none has been restarted yet.
     if let Err(error) = move_bridge(control).await
@@ -128,6 +125,14 @@ pub async fn recover(control: &Control) -> anyhow::Result<()> {
     let starts = control.state().containers().map(|c| finish_start(control.clone(), c.id)).collect();
     join_or_detach(starts).await;
     Ok(())
+}
+
+/// Stores the subnets of the containers' overlay networks, in case their file was lost or an older version did not write it.
+async fn remember_overlays(control: &Control) {
+    let ids = Vec::from_iter(attached_networks(&control.state()));
+    if let Err(error) = control.daemon.blocking(move |daemon| overlay_subnets::remember(daemon, &ids)).await {
+        tracing::warn!("cannot store the subnets of the overlay networks: {error}");
+    }
 }
 
 /// Releases the unclaimed descriptors of the previous daemon. On a busy host, the jobs that claim them can outlast startup.

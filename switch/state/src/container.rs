@@ -117,7 +117,7 @@ impl Container {
     fn wants_restart_after(&self, restarts: u32) -> bool {
         let Phase::Exited { code, .. } = &self.phase else { return false };
         if self.kind.is_host() {
-            // The host is always reconnected, because a reboot replaces its network namespace.
+            // Older versions record an exit of the host at each reboot, which replaces its network namespace.
             return true;
         }
 

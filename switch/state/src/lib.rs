@@ -60,6 +60,7 @@ pub mod egress;
 mod endpoint;
 pub mod impairment_rules;
 mod ipam;
+pub mod known_overlays;
 mod lab_names;
 pub mod lan;
 mod ledger;

@@ -555,12 +555,22 @@ const ROUTE_METRIC: u32 = 512;
 /// Returns the static routes of the network and of the DHCP lease for an interface. A route is omitted if its next hop is the
 /// interface's own address, or if the interface has no address of that IP version.
 pub fn static_routes(view: View<'_>, network: &Network, interface: &Interface) -> Vec<Route> {
-    let configured = network.routes().into_iter().filter(|route| can_use_route(interface, route));
     let leased = view.leased_routes(network, interface).into_iter().flatten();
     let leased = leased.filter(|route| !is_default_gateway(route));
 
-    let metric = Some(ROUTE_METRIC + u32::from(interface.number));
-    configured.chain(leased).map(|route| Route { metric, ..route }).collect()
+    let mut routes = configured_routes(network.routes(), interface);
+    routes.extend(leased.map(|route| with_metric(route, interface)));
+    routes
+}
+
+/// Returns those of a network's static routes that an interface can use, with their metrics.
+pub fn configured_routes(routes: Vec<Route>, interface: &Interface) -> Vec<Route> {
+    let usable = routes.into_iter().filter(|route| can_use_route(interface, route));
+    usable.map(|route| with_metric(route, interface)).collect()
+}
+
+fn with_metric(route: Route, interface: &Interface) -> Route {
+    Route { metric: Some(ROUTE_METRIC + u32::from(interface.number)), ..route }
 }
 
 /// Whether an interface has an address of the route's IP version, and is not itself the next hop.

@@ -13,6 +13,7 @@ use vswitch_proto::command::{Attachment, NetworkKind, PublishMode, Scope};
 use vswitch_proto::id::{ContainerId, EndpointId, NetworkId, NodeId, PortId};
 use vswitch_proto::stored;
 
+use super::known_overlays::KnownOverlays;
 use super::lan::LanFacts;
 use super::replicas::Outages;
 use super::shared::Lease;
@@ -28,6 +29,7 @@ pub struct View<'a> {
     pub shared: &'a Shared,
     /// See [`Snapshot::suspended`].
     pub suspended: &'a Shared,
+    pub known_overlays: &'a KnownOverlays,
     pub me: NodeId,
     /// Wire endpoints whose containers have set the interface down; see [`Snapshot::down_inside`].
     pub down_inside: &'a BTreeSet<EndpointId>,
@@ -47,6 +49,8 @@ pub struct Snapshot {
     /// The stored state of a cluster that this node cannot use, for example because it was removed. `shared` is then empty. The
     /// gateway still blocks these networks' subnets, because their traffic would otherwise leave unencrypted on the uplink.
     pub suspended: Option<Arc<Shared>>,
+    /// The overlay networks of this node's containers, even if neither `shared` nor `suspended` has them.
+    pub known_overlays: Arc<KnownOverlays>,
     pub node: Option<NodeId>,
     /// Wire endpoints on this node whose interfaces were set down from inside their containers, and
     /// [parent interfaces](Network::parent_end) without a carrier. This is observed at run time and not stored.
@@ -66,6 +70,7 @@ impl Snapshot {
             local: &self.local,
             shared: &self.shared,
             suspended: self.suspended.as_deref().unwrap_or(&EMPTY),
+            known_overlays: &self.known_overlays,
             me: self.node.unwrap_or(ALONE),
             down_inside: &self.down_inside,
             lans: &self.lans,
@@ -94,6 +99,7 @@ impl State {
 const ALONE: NodeId = NodeId(1);
 
 static EMPTY: Shared = Shared::new();
+static NO_OVERLAYS: KnownOverlays = BTreeMap::new();
 static NO_LANS: LanFacts = LanFacts { parent_mtus: BTreeMap::new(), leases: BTreeMap::new() };
 static NO_OUTAGES: Outages =
     Outages { paths: BTreeSet::new(), leases: BTreeSet::new(), ready: BTreeSet::new() };
@@ -107,6 +113,7 @@ impl<'a> View<'a> {
             local,
             shared: &EMPTY,
             suspended: &EMPTY,
+            known_overlays: &NO_OVERLAYS,
             me: ALONE,
             down_inside: &NO_ENDPOINTS,
             lans: &NO_LANS,

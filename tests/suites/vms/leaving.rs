@@ -1,16 +1,17 @@
 //! A virtual machine in an encrypted network, on a node that is removed from its cluster or leaves it. Like a guest whose card has lost its
-//! link, the test sends the network's traffic through the other cards.
+//! link, the first test sends the network's traffic through the other cards.
 
 vswitch_needs::needs!(Root);
 
 use std::net::{SocketAddr, SocketAddrV4};
 
 use vswitch_tests::endpoint::Endpoint;
+use vswitch_tests::guest::{self, Guest};
 use vswitch_tests::lan::mac_of;
 
 use super::*;
 use crate::encryption::MARKER;
-use crate::leaving::{DISTANT, join, remove, two_nodes, uplink};
+use crate::leaving::{DISTANT, damage, join, remove, two_nodes, uplink};
 
 /// Sends a UDP datagram from the card of `vm` in a network.
 fn send_datagram(
@@ -57,13 +58,8 @@ fn a_guest_sends_nothing_unencrypted() {
             assert!(!uplink.drain_until(b"<public>").iter().any(|frame| holds(frame, MARKER)), "{network}");
         }
     };
-    let assert_cannot_leave = |lab: &Lab| {
-        let refusal = lab.fails(&words("cluster leave --force"), 4);
-        assert_says(&refusal, &["unencrypted through another network: vm:", "disconnect them"]);
-    };
 
     assert_secret(lab);
-    assert_cannot_leave(lab);
     let path = lab.path(socket(lab, "vm", "blue").path);
     remove(voter, lab);
     wait_until("the card loses its link", || path.exists(), |exists| !exists);
@@ -72,14 +68,18 @@ fn a_guest_sends_nothing_unencrypted() {
     lab.start();
     assert_secret(lab);
 
-    assert_cannot_leave(lab);
-    assert_says(&lab.fails(&words("cluster leave"), 4), &["virtual machines"]);
-    for (network, _) in next_hops {
-        lab.ok(&["network", "disconnect", network, "vm"]);
-    }
+    damage(lab);
+    assert_secret(lab);
     lab.ok(&words("cluster leave --force"));
-    let refusal = lab.fails(&words("network connect bridge vm"), 4);
-    assert_says(&refusal, &["former cluster", "`vswitchctl network disconnect blue vm`"]);
+    assert_secret(lab);
+
+    // A card that is added later is covered too.
+    lab.ok(&words("network disconnect lan vm"));
+    lab.ok(&words("network connect lan vm"));
+    assert_secret(lab);
+    lab.kill9();
+    lab.start();
+    assert_secret(lab);
 
     join(voter, lab);
     wait_until("the socket is back", || path.exists(), |exists| *exists);
@@ -91,8 +91,65 @@ fn a_guest_sends_nothing_unencrypted() {
     };
     wait_until("the guest is heard again", is_heard, |is_heard| *is_heard);
     assert!(!uplink.drain().iter().any(|frame| holds(frame, MARKER)));
+}
 
+#[test]
+fn a_real_guest_sends_nothing_unencrypted() {
+    const SECRET: &str = "secret-of-the-guest";
+    if !guest::is_available() {
+        return;
+    }
+
+    let cluster = two_nodes(&[]);
+    let uplink = uplink(&cluster);
+    let [voter, lab] = &cluster.labs[..] else { panic!("there are two") };
+    lab.ok_again(&words("vm add --name vm --net=bridge --net=blue"));
+    let mut guest = Guest::boot(lab, &[], lab.ok(&words("vm options vm --memory 192m")).trim());
+    guest.eventually("udhcpc -nq -O mtu -s /dhcp -i eth0");
+
+    let receiver = Endpoint::new(voter, "receiver", "blue").udp(false);
+    receiver.set_nonblocking(true).unwrap();
+    let target = receiver.local_addr().unwrap();
+
+    // A TFTP request is a datagram that contains the name of a file.
+    let send = |guest: &mut Guest, text: &str, to: SocketAddr| {
+        guest.sh(&format!(
+            "tftp -g -r {text} -l /dev/null {} {} & usleep 200000; kill $! || true",
+            to.ip(),
+            to.port()
+        ));
+        uplink.drain().iter().any(|frame| holds(frame, text.as_bytes()))
+    };
+    let send_secret = |guest: &mut Guest| assert!(!send(guest, SECRET, target), "the datagram is readable");
+    let assert_delivered = |guest: &mut Guest| {
+        guest.eventually("udhcpc -nq -O mtu -s /dhcp -i eth1");
+        while receiver.recv(&mut [0; 100]).is_ok() {}
+        let is_heard = || {
+            send_secret(guest);
+            receiver.recv(&mut [0; 100]).is_ok()
+        };
+        wait_until("the guest is heard", is_heard, |is_heard| *is_heard);
+    };
+    let assert_dropped = |guest: &mut Guest| {
+        let before = lab.dropped("egress_isolated");
+        let dropped = || {
+            send_secret(guest);
+            lab.dropped("egress_isolated")
+        };
+        wait_until("the datagrams are dropped", dropped, |now| *now > before + 1);
+    };
+
+    let is_readable = || send(&mut guest, "public", (DISTANT, 9).into());
+    wait_until("the guest reaches the uplink", is_readable, |is_readable| *is_readable);
+    assert_delivered(&mut guest);
+
+    // A network manager removes the address of a card that has lost its link.
+    remove(voter, lab);
+    guest.eventually("grep 0 /sys/class/net/eth1/carrier; ip address flush eth1");
+    assert_dropped(&mut guest);
     lab.ok(&words("cluster leave --force"));
-    lab.ok(&words("network disconnect blue vm"));
-    lab.ok(&words("network connect bridge vm"));
+    assert_dropped(&mut guest);
+
+    join(voter, lab);
+    assert_delivered(&mut guest);
 }

@@ -11,6 +11,7 @@ pub const ALL: &[Entry] = &[
     SILENT_NODES,
     UDP_CLIENTS,
     IDLE_LEASES,
+    OVERLAY_SUBNETS,
     IMPAIRMENTS,
     IDENTITY,
     STARTS,
@@ -83,6 +84,16 @@ pub const IDLE_LEASES: Entry = Entry {
     contents: "IDs of the unused leases and spare addresses that the node may assign without a quorum ([ADR \
         47](adr/0047-spare-addresses.md))",
     if_lost: "The node has no spare addresses until it reaches a quorum.",
+};
+
+pub const OVERLAY_SUBNETS: Entry = Entry {
+    name: "overlay-subnets.json",
+    scope: Scope::Host,
+    kind: Kind::Hint,
+    contents: "The subnets of the containers' overlay networks, which stay blocked [after the node has left its \
+        cluster](security.md#leaving-a-cluster)",
+    if_lost: "A cluster member restores the file. On another node, traffic of the host and of guests for those subnets can follow \
+        the default route.",
 };
 
 pub const IMPAIRMENTS: Entry = Entry {

@@ -7,7 +7,6 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use tokio::time::sleep;
 use vswitch_proto::api::{ClusterFounded, ClusterJoin, ClusterJoined, Error, ErrorKind};
-use vswitch_proto::command::{Attachment, Scope};
 use vswitch_proto::id::Name;
 
 use crate::config::Config;
@@ -181,11 +180,8 @@ pub fn recover_cluster(config: &Config, tokens: Tokens) -> anyhow::Result<String
 /// respond.
 ///
 /// # Errors
-/// Without `force`, fails if containers are connected to overlay networks, or if the cluster does not confirm the removal. Even with
-/// `force`, fails if a virtual machine would send an encrypted network's traffic through another network.
-pub async fn leave(daemon: &Daemon, force: bool) -> Result<(), Error> {
-    let cluster = &daemon.cluster;
-    check_guests(daemon)?;
+/// Without `force`, fails if containers are connected to overlay networks, or if the cluster does not confirm the removal.
+pub async fn leave(cluster: &ClusterHandle, force: bool) -> Result<(), Error> {
     if !force {
         check_unused(cluster)?;
     }
@@ -201,32 +197,6 @@ pub async fn leave(daemon: &Daemon, force: bool) -> Result<(), Error> {
         }
         other => other.map_err(cluster_failed),
     }
-}
-
-/// Checks that no running virtual machine has an encrypted network and another one. vswitchd cannot keep a guest's routes as it does a
-/// container's, and the node forgets which subnets to block when it leaves.
-fn check_guests(daemon: &Daemon) -> Result<(), Error> {
-    let local = daemon.state();
-    let shared = daemon.cluster.state();
-    let is_damaged = daemon.cluster.damage().is_some();
-    let may_be_encrypted = |attachment: &Attachment| match shared.network(&attachment.network) {
-        Some(network) => network.options.encrypted,
-        None => is_damaged && attachment.scope == Scope::Cluster,
-    };
-
-    let guests = local.containers().filter(|guest| guest.kind.sockets().is_some() && guest.is_live());
-    let at_risk =
-        guests.filter(|guest| guest.attachments.len() > 1 && guest.attachments.iter().any(may_be_encrypted));
-    let names: BTreeSet<&str> = at_risk.map(|guest| guest.name.as_str()).collect();
-    if names.is_empty() {
-        return Ok(());
-    }
-
-    Err(conflict(format!(
-        "these virtual machines would send an encrypted network's traffic unencrypted through another network: {}: disconnect \
-         them from their other networks, or stop or remove them",
-        list(names)
-    )))
 }
 
 fn check_unused(cluster: &ClusterHandle) -> Result<(), Error> {

@@ -33,7 +33,6 @@ use crate::endpoints::claims::run_elsewhere;
 use crate::endpoints::owned;
 use crate::endpoints::ports::{publish_in_cluster, reserve_again};
 use crate::host::{systemd, vm};
-use crate::networks::overlaps;
 use crate::shared::launches::Launching;
 use crate::shared::published::Reserved;
 use crate::shared::waits::{Pauses, Wanted};
@@ -310,14 +309,6 @@ async fn relaunch(
 async fn readopt(turn: &Turn, container: &Container) -> Result<(), Error> {
     let control = &turn.control;
     let id = container.id;
-    if container.kind.is_host() {
-        // Since the reboot, the host may have acquired a route that overlaps with one of its networks.
-        let seen = control.snapshot();
-        for network in container.attachments.iter().filter_map(|a| seen.view().network(&a.network)) {
-            overlaps::check_host_routes(network).await?;
-        }
-    }
-
     let reopened = control.host.namespaces.reopen(container).await;
     let (namespace, identity) = reopened.map_err(|e| error(ErrorKind::Conflict, e.to_string()))?;
     let reserved = reserve_again(control, &id).await?;

@@ -27,11 +27,12 @@ use crate::host::drivers::ipam::Allocator;
 use crate::host::interface::routes;
 use crate::host::ports::unchecked_warning;
 use crate::shared::{
-    blocking, error, find_container, lookup_failed, random_bytes, random_request_id, rejected,
+    blocking, error, find_container, lookup_failed, overlay_subnets, random_bytes, random_request_id,
+    rejected,
 };
 use vswitch_runtime::files;
 use vswitch_state::default_pools::overlapping;
-use vswitch_state::{Container, Interface, LookupError, Network, View};
+use vswitch_state::{Container, LookupError, Network, View};
 
 /// Maximum length of `origin`, the client's own name for a network, in bytes.
 const ORIGIN_BYTES_MAX: usize = 255;
@@ -72,8 +73,6 @@ pub async fn connect(
 
     let container = found.id;
     in_turn(change, Some(Subject::Container(container)), move |turn| async move {
-        check_guest(turn.control.snapshot().view(), &container)?;
-
         let interface = attachment.interface.clone();
         keep_routes(&turn.control, container, interface.as_ref(), routes).await?;
         let attached = attach(&turn, container, attachment).await;
@@ -205,24 +204,6 @@ fn check_subnets(
     Ok(())
 }
 
-/// Checks that a running virtual machine has no card in a former cluster's network. That network may have been encrypted, and the node
-/// no longer knows which subnets to block in the guest's other networks.
-fn check_guest(view: View<'_>, id: &ContainerId) -> Result<(), Error> {
-    let found = view.local.container(id).filter(|guest| guest.kind.sockets().is_some() && guest.is_live());
-    let Some(guest) = found else { return Ok(()) };
-
-    let is_unknown = |old: &&Attachment| old.scope == Scope::Cluster && view.network(&old.network).is_none();
-    let Some(old) = guest.attachments.iter().find(is_unknown) else { return Ok(()) };
-
-    let message = format!(
-        "{} is still in a former cluster's network, and would send that network's traffic unencrypted through another one: first \
-         run `{}`",
-        guest.name,
-        disconnect_command(view, guest, &old.network)
-    );
-    Err(error(ErrorKind::Conflict, message))
-}
-
 /// Returns the command that disconnects a container from a network, which this node may have forgotten. It uses the network's ID if the
 /// name would select another network.
 pub fn disconnect_command(view: View<'_>, container: &Container, network: &NetworkId) -> String {
@@ -235,8 +216,7 @@ pub fn disconnect_command(view: View<'_>, container: &Container, network: &Netwo
     format!("vswitchctl network disconnect {reference} {name}")
 }
 
-/// Checks that a container's new network does not contain the address of one of its dead interfaces, which would keep the subnet's
-/// traffic. The state does not record the prefix length of such an address.
+/// Checks that a container's new network does not overlap with one of its dead interfaces, which would compete for the traffic.
 fn check_dead_interfaces(view: View<'_>, container: &Container, new: &Attachment) -> Result<(), Error> {
     if new.is_bare {
         return Ok(());
@@ -244,14 +224,16 @@ fn check_dead_interfaces(view: View<'_>, container: &Container, new: &Attachment
     let Some(network) = view.network(&new.network) else { return Ok(()) };
 
     for endpoint in view.local.endpoints_of(&container.id).filter(|other| other.network != network.id) {
-        let mut addresses = view.dead_interface(endpoint).into_iter().flat_map(Interface::addresses);
-        let Some(ip) = addresses.find(|ip| network.pools.iter().any(|pool| pool.subnet.contains(ip))) else {
-            continue;
+        let Some(interface) = view.dead_interface(endpoint) else { continue };
+        let former = match view.known_overlays.get(&endpoint.network) {
+            Some(known) => known.subnets.clone(),
+            None => interface.addresses().map(IpNet::from).collect(),
         };
+        let Some((_, subnet)) = overlapping(&subnets(network), &former) else { continue };
 
         let name = if container.kind.is_host() { "host" } else { container.name.as_str() };
         let message = format!(
-            "{name} still has the address {ip} from a former cluster's network, which overlaps with network {}: first run \
+            "{name} still has the subnet {subnet} from a former cluster's network, which overlaps with network {}: first run \
              `{}`",
             network.name,
             disconnect_command(view, container, &endpoint.network)
@@ -333,12 +315,17 @@ pub async fn attach(turn: &Turn, container: ContainerId, attachment: Attachment)
     Ok(Warned { warnings })
 }
 
-/// Saves the names of a container's overlay networks in the local state, before the container is attached. The names then remain
-/// known even if the networks are removed before the container next starts.
+/// Saves the names and subnets of a container's overlay networks, before the container is attached. They then remain known even if the
+/// networks are removed before the container next starts, or the node leaves its cluster.
 pub async fn note_networks(control: &Control, attachments: &[Attachment]) -> Result<(), Error> {
     let seen = control.snapshot();
-    for attachment in attachments.iter().filter(|a| a.scope == Scope::Cluster) {
-        let network = attachment.network;
+    let overlays = attachments.iter().filter(|attachment| attachment.scope == Scope::Cluster);
+    let ids: Vec<NetworkId> = overlays.map(|attachment| attachment.network).collect();
+    if ids.is_empty() {
+        return Ok(());
+    }
+
+    for &network in &ids {
         let Some(name) = seen.shared.network(&network).map(|network| network.name.clone()) else {
             continue;
         };
@@ -347,7 +334,9 @@ pub async fn note_networks(control: &Control, attachments: &[Attachment]) -> Res
             commit(control, random_request_id(), note, None).await?;
         }
     }
-    Ok(())
+
+    let stored = control.daemon.blocking(move |daemon| overlay_subnets::remember(daemon, &ids)).await;
+    stored.map_err(|failure| error(ErrorKind::Failed, format!("{failure}: check the disk")))
 }
 
 /// Builds the attachments of a new container, leasing addresses in overlay networks.

@@ -4,6 +4,8 @@
 use std::io;
 use std::time::Duration;
 
+use ipnet::IpNet;
+
 use crate::fabric::{FabricError, NewInterface, VethPorts, open_tap};
 use crate::shared::Daemon;
 use identity::{Applied, Mark, Use, Wanted};
@@ -53,6 +55,10 @@ pub enum InterfaceError {
     Socket(io::Error),
     #[error("the interface {0} is in use by another process")]
     InUse(String),
+    #[error(
+        "the host's route to {route} overlaps with {subnet}: remove that route, or recreate the network with a different --subnet"
+    )]
+    Overlap { subnet: IpNet, route: IpNet },
     #[error(
         "{0} is not visible as a network namespace, because the container has exited or Docker Engine has its own mount \
          namespace; in the second case, vswitchd needs Docker's API to find it: check Docker and --docker-host"
@@ -153,6 +159,9 @@ fn create_or_take_over(
     let name = found.map_or(&attach.interface, |link| &link.name);
     if found.is_some_and(|link| is_foreign(daemon, attach, link)) {
         return Err(TapError::Taken(name.clone()).into());
+    }
+    if found.is_none() && attach.backend == Backend::Host {
+        host_endpoint::check_routes(&attach.addresses)?;
     }
 
     let link = link_config(daemon, attach);

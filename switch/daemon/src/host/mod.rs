@@ -106,10 +106,7 @@ impl Host {
                 self.wire_ends.watch(endpoint, port);
                 Ok(())
             }
-            Action::Detach(detach) => {
-                self.removals.detach(&state, detach).await;
-                Ok(())
-            }
+            Action::Detach(detach) => self.removals.detach(&state, detach).await,
             Action::SetLink { container, port, link } => {
                 let name = state.container(&container).map(|container| container.name.to_string());
                 let name = name.unwrap_or_default();

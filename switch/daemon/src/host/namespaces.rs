@@ -89,6 +89,8 @@ impl Namespaces {
 
         let known = lock(&self.adopted).get(&container.id).cloned();
         let recorded = match &container.kind {
+            // The host keeps its endpoints when a reboot replaces its namespace, so it needs no cluster to get its interfaces back.
+            kind if kind.is_host() => None,
             ContainerKind::Adopted(spec) => Some(spec.namespace.clone()),
             ContainerKind::Owned(_) | ContainerKind::Lab(_) | ContainerKind::Vm(_) => None,
         };

@@ -20,6 +20,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use vswitch_proto::id::PortId;
 
+use super::error::HostError;
 use super::interface::identity::Wanted;
 use super::interface::wire_ends::WireEnds;
 use super::interface::{InterfaceError, dead};
@@ -76,8 +77,8 @@ impl Removals {
         Removals { daemon, namespaces, wire_ends, permits, kept_sockets: Arc::default() }
     }
 
-    /// Removes interfaces from a container. Failures are logged.
-    pub async fn detach(&self, state: &State, detach: Detach) {
+    /// Removes interfaces from a container. Fails only if a dead interface cannot be restored, and logs other failures.
+    pub async fn detach(&self, state: &State, detach: Detach) -> Result<(), HostError> {
         let inside = state.container(&detach.container).filter(|container| container.owner().is_none());
         if let Some(sockets) = inside.and_then(|container| container.kind.sockets()) {
             let kept = Arc::clone(&self.kept_sockets);
@@ -103,30 +104,38 @@ impl Removals {
         if detach.is_kept
             && let Some(container) = state.container(&detach.container)
         {
-            self.reopen_taps(container, detach.interfaces).await;
+            self.reopen_taps(container, detach.interfaces).await?;
         }
+        Ok(())
     }
 
     /// Opens the TAPs of the dead interfaces that a previous daemon left.
-    async fn reopen_taps(&self, container: &Container, mut interfaces: Vec<OldInterface>) {
+    async fn reopen_taps(
+        &self,
+        container: &Container,
+        mut interfaces: Vec<OldInterface>,
+    ) -> Result<(), HostError> {
         interfaces.retain(|old| !self.daemon.dead_taps.has(old.port));
         if interfaces.is_empty() {
-            return;
+            return Ok(());
         }
 
         let daemon = Arc::clone(&self.daemon);
+        let owner = container.name.to_string();
         let is_named = container.owner().is_none();
         let reopen = move |ns: &NetNs| {
+            let mut outcome = Ok(());
             for OldInterface { endpoint, port, name, mac } in interfaces {
-                let wanted = Wanted { endpoint, port, name: is_named.then_some(name), mac };
+                let wanted = Wanted { endpoint, port, name: is_named.then(|| name.clone()), mac };
                 if let Err(error) = dead::reopen(&daemon, ns, &wanted) {
-                    tracing::warn!(%port, %error, "cannot restore the carrier of an interface that has no lease");
+                    outcome = Err(HostError::Attach { name: owner.clone(), interface: name, error });
                 }
             }
+            outcome
         };
 
         // A container without a namespace has no interfaces.
-        let _ = self.namespaces.of(container).with(reopen).await;
+        self.namespaces.of(container).with(reopen).await.unwrap_or(Ok(()))
     }
 
     /// Removes one port and waits until its interface is deleted, so that it can be created again.

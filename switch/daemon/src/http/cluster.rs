@@ -86,7 +86,7 @@ pub async fn join(
 
 pub async fn leave(State(control): State<Control>, uri: Uri) -> Done {
     let Forced { force } = query(&uri)?;
-    whole(async move { Ok(cluster::leave(&control.daemon, force).await?) }).await?;
+    whole(async move { Ok(cluster::leave(&control.daemon.cluster, force).await?) }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

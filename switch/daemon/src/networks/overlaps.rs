@@ -16,6 +16,7 @@ use vswitch_proto::id::Name;
 
 use super::subnets;
 use crate::control::Control;
+use crate::host::interface::host_endpoint::PREFIX_LEN_MIN;
 use crate::shared::{Daemon, error};
 use vswitch_state::{Network, Snapshot, Uplink, default_pools};
 
@@ -25,9 +26,6 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(200);
 /// Maximum number of overlaps listed in one message.
 const NAMED_MAX: usize = 3;
-/// Minimum prefix length of the host routes that are checked for overlaps. Shorter prefixes come from VPNs that route all
-/// traffic, and do not identify a particular network.
-const PREFIX_LEN_MIN: u8 = 8;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Overlap {

@@ -27,6 +27,7 @@ use feed::Feed;
 use impairment_files::ImpairmentFiles;
 use keys::Keys;
 use launches::Launches;
+use overlay_subnets::OverlaySubnets;
 use peers::Peers;
 use port_problems::PortProblems;
 use port_readings::PortReadings;
@@ -61,6 +62,7 @@ pub mod impairment_files;
 pub mod keys;
 pub mod launches;
 pub mod lease_file;
+pub mod overlay_subnets;
 pub mod peers;
 pub mod port_problems;
 pub mod port_readings;
@@ -99,6 +101,7 @@ pub struct Daemon {
     pub stored_leases: Mutex<BTreeSet<EndpointId>>,
     pub dhcp_leases: DhcpLeases,
     pub dead_taps: DeadTaps,
+    pub overlay_subnets: OverlaySubnets,
     pub port_problems: PortProblems,
     pub published: Arc<Published>,
     pub blocked_ports: BlockedPorts,
@@ -147,6 +150,7 @@ impl Daemon {
         Daemon {
             dhcp_leases,
             dead_taps: DeadTaps::default(),
+            overlay_subnets: OverlaySubnets::load(&config.data_dir),
             blocked_ports: BlockedPorts::load(&config.data_dir),
             docker_host: DockerHost::load(&config.data_dir, &state, cluster.node().is_some()),
             saved_udp_clients: SavedClients::load(&config.data_dir),
@@ -305,6 +309,7 @@ impl Daemon {
             local,
             shared: cluster.map_or_else(Arc::default, |(shared, _)| shared),
             suspended,
+            known_overlays: self.overlay_subnets.get(),
             node,
             down_inside,
             lans,

@@ -56,6 +56,7 @@ pub fn outside(
         && new.local.shares_networks(old.local)
         && new.shared.shares_networks(old.shared)
         && new.suspended.shares_networks(old.suspended)
+        && new.former_encrypted_subnets().eq(old.former_encrypted_subnets())
         && new.shared.shares_nodes(old.shared);
     if is_same && let Some(known) = known {
         return Arc::clone(known);
@@ -80,7 +81,7 @@ pub fn outside(
     let given = here.on_ports.iter().map(|(_, address)| *address);
 
     let outside = Outside {
-        subnets: subnets.chain(given).collect(),
+        subnets: subnets.chain(new.former_encrypted_subnets()).chain(given).collect(),
         deny: here.deny.iter().copied().collect(),
         docker_bridges: here.docker_bridges.blocked.iter().copied().collect(),
         docker_name_servers: here.docker_bridges.name_servers.clone(),

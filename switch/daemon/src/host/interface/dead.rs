@@ -5,30 +5,82 @@
 
 use ipnet::IpNet;
 use vswitch_dataplane::tap::{QUEUES_MAX, Tap, TapConfig};
-use vswitch_netlink::{self as netlink, Link, NetlinkError};
+use vswitch_netlink::{self as netlink, Link, LinkConfig, NetlinkError};
+use vswitch_proto::command::options::IPV6_MTU_MIN;
 use vswitch_proto::id::{MacAddr, PortId};
-use vswitch_state::plan::Attach;
+use vswitch_state::plan::{self, Attach};
 use vswitch_sys::netns::NetNs;
 
 use super::identity::{self, Mark, Wanted};
-use super::{InterfaceError, keeps_ipv6, mtu_for_running, routes, set_up};
+use super::{InterfaceError, host_endpoint, keeps_ipv6, mtu_for_running, routes, set_up};
 use crate::fabric::open_tap;
 use crate::shared::Daemon;
 
 /// Prefix length of an IPv6 link-local address (RFC 4291 section 2.5.6).
 const LINK_LOCAL_PREFIX_LEN: u8 = 64;
 
-/// Opens the TAP of a dead interface that a previous daemon left, which gives it a carrier again. Does nothing if there is no such TAP.
+/// Opens the TAP of a dead interface that a previous daemon left, which gives it a carrier again. If a reboot has deleted the host's
+/// dead interface, this creates it.
 pub fn reopen(daemon: &Daemon, ns: &NetNs, wanted: &Wanted) -> Result<(), InterfaceError> {
     let links = netlink::links(ns)?;
-    let found = identity::find(daemon, &links, wanted).filter(|link| link.is_tap && link.is_ours);
-    let Some(link) = found else { return Ok(()) };
+    match identity::find(daemon, &links, wanted) {
+        Some(link) if link.is_tap && link.is_ours => {
+            daemon.dead_taps.keep(wanted.port, open_tap(ns, &link.name, tap_config(daemon))?);
+            Ok(())
+        }
+        Some(link) if link.is_ours => Ok(()),
+        _ => create_for_host(daemon, ns, wanted),
+    }
+}
 
+fn tap_config(daemon: &Daemon) -> TapConfig {
     // A device that was created with one queue keeps it.
     let queues = QUEUES_MAX.min(daemon.config.workers as usize);
-    let config =
-        TapConfig { persistent: true, offloads: super::offloads(daemon), queues, ..TapConfig::default() };
-    daemon.dead_taps.keep(wanted.port, open_tap(ns, &link.name, config)?);
+    TapConfig { persistent: true, offloads: super::offloads(daemon), queues, ..TapConfig::default() }
+}
+
+/// Creates a dead interface from the remembered subnets, if its endpoint is the host's. It stays unfinished until it has a lease.
+fn create_for_host(daemon: &Daemon, ns: &NetNs, wanted: &Wanted) -> Result<(), InterfaceError> {
+    let seen = daemon.snapshot();
+    let Some(endpoint) = seen.local.endpoint(&wanted.endpoint) else { return Ok(()) };
+    let Some(interface) = &endpoint.interface else { return Ok(()) };
+    let Some(known) = seen.known_overlays.get(&endpoint.network) else { return Ok(()) };
+    if seen.local.host_port().is_none_or(|host| host.id != endpoint.container) {
+        return Ok(());
+    }
+
+    let with_prefix = |ip| {
+        let subnet = known.subnets.iter().find(|subnet| subnet.contains(&ip))?;
+        IpNet::new(ip, subnet.prefix_len()).ok()
+    };
+    let config = LinkConfig {
+        mac: interface.mac,
+        mtu: IPV6_MTU_MIN,
+        tx_queue_frames: netlink::TX_QUEUE_FRAMES,
+        gso_bytes: netlink::GSO_BYTES,
+        addresses: interface.addresses().filter_map(with_prefix).collect(),
+        gateways: Vec::new(),
+        route_metric: netlink::ROUTE_METRIC,
+    };
+    host_endpoint::check_routes(&config.addresses)?;
+
+    let name = interface.name();
+    let static_routes = plan::configured_routes(known.routes.clone(), interface);
+    let static_routes = Vec::from_iter(static_routes.iter().map(routes::through_interface));
+    let configure = || {
+        Mark::unfinished(daemon, wanted.endpoint, wanted.port).write(ns, &name)?;
+        netlink::ignore_routers(ns, &name)?;
+        netlink::configure(ns, &name, &config)?;
+        netlink::add_routes(ns, &name, &static_routes)
+    };
+
+    let tap = open_tap(ns, &name, TapConfig { must_be_new: true, ..tap_config(daemon) })?;
+    if let Err(error) = configure() {
+        // Report the original error, not a cleanup failure.
+        drop(tap.delete());
+        return Err(error.into());
+    }
+    daemon.dead_taps.keep(wanted.port, tap);
     Ok(())
 }
 

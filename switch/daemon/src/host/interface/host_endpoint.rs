@@ -4,17 +4,37 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 
+use ipnet::IpNet;
 use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_proto::id::InterfaceName;
 
+use super::InterfaceError;
 use crate::config::Config;
 use crate::host::namespaces::adoption::{Adoptable, host_namespace};
 use crate::shared::{blocking, error};
 use vswitch_netlink::{self as netlink, Link};
+use vswitch_state::default_pools::overlapping;
 
 const PREFIX: &str = "vsw-";
 
 const NAME_BYTES_MAX: usize = 15;
+
+/// Minimum prefix length of the host routes that are checked for overlaps. Shorter prefixes come from VPNs that route all
+/// traffic, and do not identify a particular network.
+pub const PREFIX_LEN_MIN: u8 = 8;
+
+/// Checks that a new interface with these addresses would take no traffic from one of the host's routes. The host may have acquired
+/// such a route since it was connected, for example by booting in another LAN.
+pub fn check_routes(addresses: &[IpNet]) -> Result<(), InterfaceError> {
+    let mut routes = netlink::own_routes_beside(is_host_interface)?;
+    routes.retain(|route| route.prefix_len() >= PREFIX_LEN_MIN);
+
+    let subnets: Vec<IpNet> = addresses.iter().map(IpNet::trunc).collect();
+    match overlapping(&subnets, &routes) {
+        Some((subnet, route)) => Err(InterfaceError::Overlap { subnet, route }),
+        None => Ok(()),
+    }
+}
 
 pub fn is_host_interface(link: &Link) -> bool {
     link.is_ours && link.name.starts_with(PREFIX)

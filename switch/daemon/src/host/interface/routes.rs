@@ -112,7 +112,7 @@ pub fn of_network(attach: &Attach) -> Vec<netlink::Route> {
     attach.routes.iter().map(through_interface).collect()
 }
 
-fn through_interface(&Route { destination, gateway, metric }: &Route) -> netlink::Route {
+pub(super) fn through_interface(&Route { destination, gateway, metric }: &Route) -> netlink::Route {
     netlink::Route { destination, next_hop: Some(gateway).filter(|hop| !hop.is_unspecified()), metric }
 }
 

@@ -33,10 +33,17 @@ pub(super) fn set(view: View<'_>, container: &Container, guests: &mut Map<PortId
     }
 }
 
-/// Returns the subnets of a virtual machine's encrypted networks other than `own`, even if this node was removed from their cluster.
+/// Returns the subnets of a virtual machine's encrypted networks other than `own`, even if this node is no longer in their cluster.
 fn encrypted_subnets(view: View<'_>, container: &Container, own: &NetworkId) -> Prefixes {
-    let others = container.attachments.iter().map(|attachment| &attachment.network).filter(|id| *id != own);
-    let networks = others.filter_map(|id| view.shared.network(id).or_else(|| view.suspended.network(id)));
-    let encrypted = networks.filter(|network| network.options.encrypted);
-    encrypted.flat_map(|network| &network.pools).map(|pool| pool.subnet).collect()
+    let mut subnets = Vec::new();
+    for id in container.attachments.iter().map(|attachment| &attachment.network).filter(|id| *id != own) {
+        if let Some(network) = view.shared.network(id).or_else(|| view.suspended.network(id)) {
+            if network.options.encrypted {
+                subnets.extend(network.pools.iter().map(|pool| pool.subnet));
+            }
+        } else if let Some(known) = view.known_overlays.get(id).filter(|known| known.is_encrypted) {
+            subnets.extend(&known.subnets);
+        }
+    }
+    subnets.into_iter().collect()
 }
