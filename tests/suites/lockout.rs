@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, UdpSocket};
 
 use vswitch_proto::api::Membership;
 use vswitch_tests::cluster::{address, daemon};
-use vswitch_tests::ctl::{assert_says, only_line};
+use vswitch_tests::ctl::{assert_says, only_line, remedy};
 use vswitch_tests::endpoint::Endpoint;
 use vswitch_tests::lab::DATA_DIR;
 use vswitch_tests::packet::{Packet, holds};
@@ -94,14 +94,26 @@ fn a_stolen_voter_is_locked_out_although_another_node_is_off() {
 }
 
 #[test]
-fn a_lock_out_warns_of_a_voter_that_is_off() {
+fn a_lock_out_removes_a_voter_that_is_off() {
+    const OFF: usize = 2;
     let mut cluster = with_learner(3);
-    assert_eq!(cluster.labs[2].term(), 0);
+    let key = |lab: &Lab| std::fs::read(lab.path(DATA_DIR).join("cluster/authority")).ok();
+    assert_eq!(cluster.labs[OFF].term(), 0);
 
     let said = lock_out(&cluster.labs[0], "host3");
     assert_eq!(said.code, 0, "{said:?}");
-    assert_says(&said.stderr, &["voter host2 has missed the rotation", "cluster ca rotate --finish"]);
-    assert!(!said.stderr.contains("another version"), "{said:?}");
+    assert_says(&said.stderr, &["removing voter host2 too", "join it again"]);
+    assert_eq!(node_names(&cluster.labs[0]), "host0\nhost1\n");
+    cluster.labs[0].wait_for_log(OLD_CA_DROPPED);
+
+    cluster.labs[OFF].start();
+    wait_until_fenced(&cluster, OFF);
+    assert_ne!(key(&cluster.labs[OFF]), key(&cluster.labs[0]));
+
+    cluster.labs[OFF].ok(&arguments(remedy(&said.stderr)));
+    cluster.join(OFF);
+    let keys = || [0, OFF].map(|index| key(&cluster.labs[index]));
+    wait_until("the node is a voter again", keys, |[first, returned]| first == returned);
 }
 
 #[test]

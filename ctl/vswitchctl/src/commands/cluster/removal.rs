@@ -1,8 +1,10 @@
 //! Removes and demotes nodes, and locks lost machines out.
 
 use std::cell::Cell;
+use std::time::Duration;
 
-use vswitch_proto::api::{AuthorityRotation, ClusterStatus, Network, Node};
+use tokio::time::{Instant, sleep};
+use vswitch_proto::api::{AuthorityRotation, ClusterStatus, Network, Node, NodeState};
 use vswitch_proto::command::Role;
 use vswitch_proto::command::options::OptionValues;
 use vswitch_proto::id::Name;
@@ -11,7 +13,7 @@ use super::report::rotation_text;
 use crate::args::RemoveArgs;
 use crate::client::{Call, Client};
 use crate::commands::outcome::for_each;
-use crate::failure::{CONFLICT, Failure, complain, print, warn};
+use crate::failure::{CONFLICT, Failure, NO_QUORUM, complain, print, warn};
 
 const UNDECIDED: &str = "a removed machine could join again with its token: add --lost if it may be lost or stolen, which \
     replaces the CA and both join tokens, or else --keep-tokens";
@@ -19,8 +21,11 @@ const UNDECIDED: &str = "a removed machine could join again with its token: add 
 const FORMER_VOTER: &str = "a former voter may have kept the cluster's CA key, with which it can pose as any node in encrypted \
     networks: run `vswitchctl cluster ca rotate`";
 
-const FINISH: &str = "if a lost machine was ever a voter, run `vswitchctl cluster ca rotate --finish`, after which the nodes \
-    that are off must join again";
+const ROTATE: &str = "run `vswitchctl cluster ca rotate`, and remove the voters that are off";
+
+/// Time that a voter gets to renew its certificate, before it counts as off because it does not answer.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub async fn remove(client: &Client, args: RemoveArgs) -> Result<u8, Failure> {
     let names = args.nodes.nodes;
@@ -41,47 +46,61 @@ async fn remove_each(client: &Client, names: Vec<String>, force: bool) -> Result
 
 /// Removes nodes, and then replaces the CA. In the other order, the nodes would get new certificates too.
 async fn lock_out(client: &Client, names: Vec<String>) -> Result<u8, Failure> {
-    let mut nodes: Vec<Node> = client.fetch(Call::get(&["nodes"])).await?;
+    let nodes: Vec<Node> = client.fetch(Call::get(&["nodes"])).await?;
     let is_rotating = check_can_rotate(client, &nodes, &names).await?;
-    let lost: Vec<_> = names.iter().filter_map(|name| find(&nodes, name)).map(|node| node.id).collect();
-    nodes.retain(|node| !lost.contains(&node.id));
 
     let code = remove_each(client, names, true).await?;
     if code != 0 {
         complain(format_args!(
-            "the CA and the join tokens were not replaced: once all lost nodes are removed, run `vswitchctl cluster ca rotate`"
+            "the CA and the join tokens were not replaced: once all lost nodes are removed, {ROTATE}"
         ));
         return Ok(code);
     }
 
-    let rotation = rotate(client, is_rotating).await.map_err(|failure| {
-        let message = format!(
-            "the nodes are removed, but not locked out until you run `vswitchctl cluster ca rotate`: {failure}"
-        );
+    let mut rotation = rotate(client, is_rotating).await.map_err(|failure| {
+        let message = format!("the nodes are removed, but not locked out until you {ROTATE}: {failure}");
         Failure::new(failure.code(), message)
     })?;
+
+    let absent = absent_voters(client).await.map_err(|failure| {
+        let message =
+            format!("the CA was replaced, but you must still remove the voters that are off: {failure}");
+        Failure::new(failure.code(), message)
+    })?;
+    for name in &absent {
+        warn(format_args!(
+            "removing voter {name} too, because it is off and still trusts the old CA key: when it returns, run `vswitchctl cluster \
+             leave --force` on it, and join it again"
+        ));
+    }
+
+    rotation.waiting.retain(|name| !absent.contains(name));
+    let code = remove_each(client, absent.iter().map(Name::to_string).collect(), true).await?;
     print(rotation_text(&rotation))?;
-    warn_of_old_key(&nodes, &rotation);
-    Ok(0)
+    Ok(code)
 }
 
-/// Warns of the nodes that still accept new certificates from the previous CA, and could give their holder the new key.
-fn warn_of_old_key(nodes: &[Node], rotation: &AuthorityRotation) {
-    for node in nodes {
-        let reason = if node.version != env!("CARGO_PKG_VERSION") {
-            format!(
-                "node {} runs another version ({}), which may trust the old CA key",
-                node.name, node.version
-            )
-        } else if node.role == Role::Voter && rotation.waiting.contains(&node.name) {
-            format!(
-                "voter {} has missed the rotation, and still trusts the old CA key when it returns",
-                node.name
-            )
-        } else {
+/// Returns the voters that are missing a rotation, including the learners that would become voters. When such a node returns, an
+/// attacker with the old CA key could pose as its leader, and get the new key from it.
+async fn absent_voters(client: &Client) -> Result<Vec<Name>, Failure> {
+    let deadline = Instant::now() + RETURN_TIMEOUT;
+    loop {
+        let status: ClusterStatus = client.fetch(Call::get(&["cluster"])).await?;
+        let waiting = status.rotation_waits_for.unwrap_or_default();
+        let mut voters: Vec<Node> = client.fetch(Call::get(&["nodes"])).await?;
+        voters.retain(|node| node.wanted == Role::Voter && !node.is_self && waiting.contains(&node.name));
+
+        if !voters.is_empty() && Instant::now() < deadline {
+            sleep(POLL_INTERVAL).await;
             continue;
-        };
-        warn(format_args!("{reason}: {FINISH}"));
+        }
+        if voters.iter().any(|node| node.state == NodeState::Unknown) {
+            return Err(Failure::new(NO_QUORUM, "the cluster has no leader"));
+        }
+
+        // A voter that answers the leader learns of the rotation from it.
+        voters.retain(|node| node.state == NodeState::Down);
+        return Ok(voters.into_iter().map(|node| node.name).collect());
     }
 }
 
