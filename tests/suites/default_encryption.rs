@@ -1,6 +1,6 @@
 //! Overlay networks are encrypted by default if a node has a public address.
 
-use vswitch_proto::api::Membership;
+use vswitch_proto::api::{Membership, Node};
 use vswitch_tests::ctl::{assert_says, only_line};
 use vswitch_tests::endpoint::Endpoint;
 use vswitch_tests::lab::DATA_DIR;
@@ -139,12 +139,73 @@ fn the_first_public_node_joins_only_if_no_network_is_exposed_by_default() {
     wait_until("doctor sees that there is no tunnel", doctor, |report| {
         !report.contains("cross the internet")
     });
-    cluster.labs[3].ok_again(&["cluster", "leave"]);
+
+    // The member that requires encryption is the end of no VXLAN tunnel.
+    let refused = join(&cluster, 1, &["10.8.0.1", "--advertise-addr=203.0.113.2"]);
+    assert_says(&refused.stderr, &["203.0.113.2 is a public", ": blue: "]);
+    join(&cluster, 1, &["10.8.0.1"]).succeeded("the join of a private node");
+    for index in [1, 3] {
+        cluster.labs[index].ok_again(&["cluster", "leave"]);
+    }
 
     join(&cluster, 1, &["10.8.0.1", "--advertise-addr=203.0.113.2", "--allow-unencrypted"])
         .succeeded("the join");
     join(&cluster, 2, &["10.8.0.1", "--advertise-addr=203.0.113.3"]).succeeded("a further join");
     assert_eq!(encrypted_option(&cluster.labs[2], "blue"), None);
+}
+
+#[test]
+fn a_member_that_becomes_public_gets_no_vxlan_until_that_is_allowed() {
+    let mut cluster = founded_at("10.8.0.1", 2);
+    join(&cluster, 1, &["10.8.0.1"]).succeeded("the join");
+    cluster.wait_until_settled();
+    create(&cluster.labs[0], "blue", &[]).succeeded("the default network");
+    cluster.wait_until_equal();
+    assert!(is_readable(&cluster, "blue"));
+
+    let [from, to] =
+        [0, 1].map(|index| Endpoint::new(&cluster.labs[index], ["blue0", "blue1"][index], "blue").udp(false));
+    let move_to = |cluster: &mut Cluster, ip: &str, setting: &str| {
+        assert_eq!(cluster.labs[1].term(), 0);
+        cluster.labs[1].start_with(&["--node-name=host1", &format!("--listen={ip}:7946"), setting]);
+
+        let node = || cluster.labs[0].http("GET", "/v1/nodes", "").parsed::<Vec<Node>>().remove(1);
+        let has_moved = |node: &Node| node.address.ip().to_string() == ip;
+        wait_until("the new address is recorded", node, has_moved).vtep.to_string()
+    };
+
+    assert_eq!(move_to(&mut cluster, "203.0.113.2", "--allow-unencrypted=false"), "10.8.0.2");
+    let health = || cluster.labs[0].ctl(&["cluster", "health"]).stdout;
+    let report = wait_until("the refusal is shown", health, |report| report.contains("cross the internet"));
+    assert_says(&report, &["new public address 203.0.113.2", ": blue: ", "allow-unencrypted"]);
+    deliver(&from, &to, 200);
+
+    // The setting is needed only for the first public address.
+    cluster.labs[1].sh("ip address add 203.0.113.12/24 dev u0; ip address add 203.0.113.22/24 dev u0");
+    assert_eq!(move_to(&mut cluster, "203.0.113.12", "--allow-unencrypted"), "203.0.113.12");
+    assert_eq!(move_to(&mut cluster, "203.0.113.22", "--allow-unencrypted=false"), "203.0.113.22");
+}
+
+#[test]
+fn a_member_that_moves_to_a_public_address_keeps_its_encrypted_networks() {
+    let cluster = founded_at("10.8.0.1", 2);
+    join(&cluster, 1, &["10.8.0.1"]).succeeded("the join");
+    cluster.wait_until_settled();
+    let [founder, moving] = &cluster.labs[..] else { panic!("there are two") };
+    create(founder, "blue", &[]).succeeded("the default network");
+    create(founder, "secret", &["-o", "encrypted"]).succeeded("the encrypted network");
+    cluster.wait_until_equal();
+    founder.run_idle("server", &["--net=secret"]);
+    moving.run_idle("client", &["--net=secret"]);
+    let node = || founder.http("GET", "/v1/nodes", "").parsed::<Vec<Node>>().remove(1);
+
+    moving.sh("ip address del 10.8.0.2/24 dev u0; ip route add 10.8.0.0/24 dev u0");
+    let moved = wait_until("the node moves", node, |node| node.address.ip().to_string() == "203.0.113.2");
+    assert_eq!(moved.vtep.to_string(), "10.8.0.2");
+    moving.wait_until_reaches("client", "server");
+
+    founder.ok_again(&["network", "rm", "blue"]);
+    wait_until("the endpoint is recorded", node, |node| node.vtep == node.address.ip());
 }
 
 #[test]

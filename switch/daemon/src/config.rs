@@ -175,7 +175,7 @@ struct Raw {
     /// File with the join token for --cluster-store
     #[arg(long, value_name = "FILE", env = "VSWITCH_JOIN_TOKEN_FILE")]
     join_token_file: Option<PathBuf>,
-    /// Join --cluster-store even if unencrypted overlay networks would then reach a public address
+    /// Join a cluster or change the address even if unencrypted overlay networks would then reach a public address
     #[arg(long, env = "VSWITCH_ALLOW_UNENCRYPTED", num_args = 0..=1, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     allow_unencrypted: Option<bool>,
     /// Number of worker threads that forward frames, 1 to 64 [default: half the CPUs, at most 4]
@@ -339,6 +339,8 @@ pub struct Config {
     pub vxlan_port: u16,
     /// Whether this node takes part only in those overlay networks that are encrypted.
     pub requires_encryption: bool,
+    /// Whether a join or a new address may give unencrypted overlay networks a tunnel with a public end.
+    pub allows_unencrypted: bool,
     /// Whether this node listens on the cluster-wide ports of containers on other nodes.
     pub opens_remote_ports: bool,
     /// MTU of the network between hosts, in bytes. If `None`, the smallest MTU of the routes to the other nodes is used.
@@ -503,6 +505,7 @@ impl Config {
             vtep: raw.vtep.map(|vtep| vtep.to_canonical()),
             vxlan_port: raw.vxlan_port.unwrap_or(4789),
             requires_encryption: raw.require_encryption == Some(true),
+            allows_unencrypted: raw.allow_unencrypted == Some(true),
             opens_remote_ports: raw.no_cluster_ports != Some(true),
             underlay_mtu: raw.underlay_mtu,
             cluster_store,

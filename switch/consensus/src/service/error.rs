@@ -59,6 +59,12 @@ pub enum ClusterError {
     )]
     Unencrypted { address: IpAddr, networks: Vec<Name> },
     #[error(
+        "this node does not use its new public address {address} as its tunnel endpoint, because the unencrypted traffic of these \
+         overlay networks could cross the internet: {}: recreate them with -o encrypted, or set allow-unencrypted for vswitchd",
+        list(.networks)
+    )]
+    BecamePublic { address: IpAddr, networks: Vec<Name> },
+    #[error(
         "this node has joined and could not leave again ({cause}), so run `vswitchctl cluster leave`: {refusal}"
     )]
     NotUndone { refusal: String, cause: String },

@@ -505,7 +505,8 @@ impl ClusterHandle {
         let (joined, reached_at, join_attempt) = self.request_admission(request, &token, &info).await?;
         check_joined(&joined, &token)?;
         self.remove_member().await?;
-        let undecided = (!request.allow_unencrypted).then(|| UndecidedJoin::begin(self));
+        let may_expose = request.allow_unencrypted || config.allows_unencrypted;
+        let undecided = (!may_expose).then(|| UndecidedJoin::begin(self));
 
         let contacts = Contacts::after_join(request, &joined, reached_at);
         let Joined { cluster, recoveries, node, issued, authority, cross, trusted, nodes } = joined;
@@ -520,9 +521,7 @@ impl ClusterHandle {
         if let Err(error) = self.wait_for_state(&nodes).await {
             return Err(self.withdraw(&nodes, error).await?);
         }
-        if !request.allow_unencrypted
-            && let Err(refusal) = exposure::check(&self.state(), node)
-        {
+        if !may_expose && let Err(refusal) = exposure::check_join(self, node).await {
             return Err(self.undo_join(refusal).await?);
         }
         drop(undecided);

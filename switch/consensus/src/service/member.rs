@@ -177,6 +177,7 @@ impl Member {
         let certificate = Some(self.identity().issued.digest());
         let known = NodeInfo { certificate, levels, start: self.start, ..self.config.info() };
         let known = if self.config.mobility().is_behind_nat { known.behind_nat(self.node) } else { known };
+        let known = self.without_exposure(known);
         let told = NodeInfo { prefixes: lock(&self.config.host_info.prefixes).clone(), ..known.clone() };
         if told.level() > level { known } else { told }
     }

@@ -49,6 +49,7 @@ use crate::observer::{Observer, Unobserved};
 use crate::problems::{Problems, Source};
 use vswitch_state::peers::nat_flag::VxlanUse;
 use vswitch_state::shared::{Shared, SharedApplied};
+use vswitch_sys::task;
 use vswitch_sys::vitals::Vitals;
 
 mod address;
@@ -83,6 +84,7 @@ mod tests;
 pub use address::{Mobility, OwnAddress};
 pub use commit_times::CommitTimes;
 pub use error::{ClusterError, Effect};
+pub use exposure::{PeerVxlan, VxlanQuery};
 use lifecycle::RunningMember;
 use member::Member;
 pub use recovery::{Tokens, recover};
@@ -114,6 +116,9 @@ pub struct Config {
     pub advertise: Option<SocketAddr>,
     /// IP address of this node's VXLAN tunnel endpoint, if it differs from the advertised IP address.
     pub vtep: Option<IpAddr>,
+    /// Whether this node may give the networks that use VXLAN by default a tunnel with a public end; see `exposure`.
+    pub allows_unencrypted: bool,
+    pub vxlan_query: VxlanQuery,
     pub version: String,
     pub timeout: Duration,
     pub tick: Duration,
@@ -158,6 +163,8 @@ impl Config {
             listen: None,
             advertise: None,
             vtep: None,
+            allows_unencrypted: false,
+            vxlan_query: |_, _| task::boxed(async { PeerVxlan::Unknown }),
             version: crate::version().into(),
             timeout: CHANGE_TIMEOUT,
             tick: TICK,
@@ -258,7 +265,8 @@ impl ClusterHandle {
         }
 
         let state = member.state();
-        if self.0.is_join_undecided.load(Ordering::Relaxed) && exposure::check(&state, member.node).is_err() {
+        if self.0.is_join_undecided.load(Ordering::Relaxed) && exposure::may_refuse_join(&state, member.node)
+        {
             return None;
         }
         Some((state, member.node))

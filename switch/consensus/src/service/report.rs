@@ -648,6 +648,7 @@ impl Member {
             self.duplicates.problems(view.status.only_voter(), |node| name_or_id(&view.state, node));
         messages.extend(self.lost_changes(&view));
         messages.extend(self.unconfirmed_rejection());
+        messages.extend(self.withheld_endpoint());
         messages.extend(self.config.problems.message(Source::NatFlag));
         messages.extend(self.config.problems.message(Source::StartCount));
         messages.extend(view.failure.as_deref().map(String::from));

@@ -87,7 +87,7 @@ async fn attempt(daemon: &Arc<Daemon>, store: &ClusterStore) -> Result<(), Setba
         names: Vec::new(),
         token,
         discard: false,
-        allow_unencrypted: store.allows_unencrypted,
+        allow_unencrypted: false,
         advertise_addr: None,
     };
     let joined = super::join(daemon, &request).await.map_err(|error| Setback::NoRoute(error.message))??;

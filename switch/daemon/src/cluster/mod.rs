@@ -10,9 +10,11 @@ use vswitch_proto::api::{ClusterFounded, ClusterJoin, ClusterJoined, Error, Erro
 use vswitch_proto::id::Name;
 
 use crate::config::Config;
+use crate::host::peers::query::ask_about_vxlan;
 use crate::shared::{Daemon, cluster_failed, error};
 use crate::socket;
 use vswitch_consensus::service::{self, ClusterError, ClusterHandle, Tokens};
+use vswitch_sys::task;
 use vswitch_sys::vitals::Vitals;
 
 pub(crate) mod address;
@@ -87,9 +89,6 @@ pub(crate) async fn join(
     daemon: &Arc<Daemon>,
     request: &ClusterJoin,
 ) -> Result<Result<ClusterJoined, ClusterError>, Error> {
-    let allow_unencrypted = request.allow_unencrypted || daemon.config.requires_encryption;
-    let request = &ClusterJoin { allow_unencrypted, ..request.clone() };
-
     // A node that joins again because of damaged files keeps an address that the user chose.
     let cluster = &daemon.cluster;
     let keeps_address =
@@ -133,6 +132,8 @@ fn settings(config: &Config) -> service::Config {
         listen: config.listen,
         advertise: config.advertise,
         vtep: config.vtep,
+        allows_unencrypted: config.allows_unencrypted || config.requires_encryption,
+        vxlan_query: |cluster, node| task::boxed(async move { ask_about_vxlan(&cluster, node).await }),
         hints: config.cluster_store.iter().flat_map(|store| store.nodes.clone()).collect(),
         ..service::Config::new(config.data_dir.join("cluster"), config.node_name.clone())
     }

@@ -20,8 +20,6 @@ pub struct ClusterStore {
     pub nodes: Vec<HostPort>,
     /// File with the join token. It is only needed while this node is not in a cluster.
     pub token_file: Option<PathBuf>,
-    /// Whether the join may give unencrypted overlay networks their first tunnel to a public address.
-    pub allows_unencrypted: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
@@ -119,11 +117,9 @@ pub(super) fn check(raw: &Raw) -> Result<Option<ClusterStore>, Mistake> {
     }
 
     match (&raw.cluster_store, &raw.join_token_file) {
-        (Some(RaftStore(nodes)), token_file) => Ok(Some(ClusterStore {
-            nodes: nodes.clone(),
-            token_file: token_file.clone(),
-            allows_unencrypted: raw.allow_unencrypted == Some(true),
-        })),
+        (Some(RaftStore(nodes)), token_file) => {
+            Ok(Some(ClusterStore { nodes: nodes.clone(), token_file: token_file.clone() }))
+        }
         (None, Some(_)) => Err(Mistake::NoStore),
         (None, None) => Ok(None),
     }

@@ -44,8 +44,8 @@ pub fn vxlan_severity(shared: &Shared) -> Severity {
     if shared.has_encrypted_network() && !has_vxlan { Severity::Warning } else { Severity::Error }
 }
 
-/// Returns a warning if networks that have not chosen VXLAN use it on a tunnel with a public end. A join is refused for this reason,
-/// but addresses, firewalls and `--require-encryption` can change later.
+/// Returns a warning if networks that have not chosen VXLAN use it on a tunnel with a public end. The user may have allowed that, or
+/// the tunnel may be older than the default encryption.
 pub fn exposure(shared: &Shared, nodes: &[NodeProbes]) -> Option<Finding> {
     let has_no_socket = |id| nodes.iter().any(|node| node.node == id && node.underlay.vtep.is_none());
     let ends = shared.nodes().filter(|node| !node.info.is_behind_nat && !has_no_socket(node.id));

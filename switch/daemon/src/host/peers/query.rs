@@ -6,7 +6,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use vswitch_consensus::observer::Unobserved;
-use vswitch_consensus::service::OBSERVE_TIMEOUT;
+use vswitch_consensus::service::{ClusterHandle, OBSERVE_TIMEOUT, PeerVxlan};
 use vswitch_proto::id::{EndpointId, MacAddr, NodeId};
 use vswitch_state::peers::{Answer, ReplicaStatus};
 
@@ -40,6 +40,9 @@ struct Status {
     /// See [`Answer::lacks_vxlan`]. Version 0.6.0 does not send this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     lacks_vxlan: bool,
+    /// Whether the node's configuration is the reason for `lacks_vxlan`. Versions up to 1.0.0-rc.1 do not send this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    requires_encryption: bool,
 }
 
 /// Asks a node about its replicas. Returns `None` if it does not answer.
@@ -48,15 +51,15 @@ pub(super) async fn ask(daemon: &Daemon, node: NodeId, mut leases: Option<Leases
         leases.truncate(LEASES_MAX);
     }
 
-    if let Reply::Known(Status { replicas, lacks_vxlan }) =
-        send(daemon, node, &Query::Replicas(leases.clone())).await?
+    if let Reply::Known(Status { replicas, lacks_vxlan, .. }) =
+        send(&daemon.cluster, node, &Query::Replicas(leases.clone())).await?
     {
         return Some(Answer { replicas, returns_echoes: true, lacks_vxlan });
     }
 
     let older = leases.map_or(Query::Gone, |leases| Query::GoneAmong { leases });
     let mut answer = Answer::default();
-    if let Reply::Known(gone) = send(daemon, node, &older).await? {
+    if let Reply::Known(gone) = send(&daemon.cluster, node, &older).await? {
         answer.replicas.gone = gone;
     }
     Some(answer)
@@ -71,8 +74,16 @@ pub(super) async fn check_running(daemon: &Daemon, node: NodeId) -> Option<Answe
 
     let query = serde_json::to_vec(&Query::Replicas(None)).ok()?;
     let reply = daemon.cluster.observe_through_relay(node, query).await?;
-    let Status { replicas, lacks_vxlan } = serde_json::from_slice(&reply).ok()?;
+    let Status { replicas, lacks_vxlan, .. } = serde_json::from_slice(&reply).ok()?;
     Some(Answer { replicas, returns_echoes: true, lacks_vxlan })
+}
+
+pub async fn ask_about_vxlan(cluster: &ClusterHandle, node: NodeId) -> PeerVxlan {
+    match send(cluster, node, &Query::Replicas(None)).await {
+        Some(Reply::Known(Status { requires_encryption: true, .. })) => PeerVxlan::Refused,
+        Some(Reply::Known(Status { lacks_vxlan: false, .. })) => PeerVxlan::Open,
+        _ => PeerVxlan::Unknown,
+    }
 }
 
 enum Reply<T> {
@@ -81,9 +92,9 @@ enum Reply<T> {
     Unknown,
 }
 
-async fn send<T: DeserializeOwned>(daemon: &Daemon, node: NodeId, query: &Query) -> Option<Reply<T>> {
+async fn send<T: DeserializeOwned>(cluster: &ClusterHandle, node: NodeId, query: &Query) -> Option<Reply<T>> {
     let query = serde_json::to_vec(query).ok()?;
-    match timeout(OBSERVE_TIMEOUT, daemon.cluster.observe(node, query)).await.ok()? {
+    match timeout(OBSERVE_TIMEOUT, cluster.observe(node, query)).await.ok()? {
         Ok(reply) => serde_json::from_slice(&reply).ok().map(Reply::Known),
         Err(Unobserved::Older(_)) => Some(Reply::Unknown),
         Err(Unobserved::Silent(_)) => None,
@@ -95,7 +106,9 @@ pub fn answer(daemon: &Daemon, query: &[u8]) -> Option<Vec<u8>> {
     let reply = match serde_json::from_slice(query).ok()? {
         Query::Replicas(leases) => {
             let replicas = ReplicaStatus { gone: gone(daemon, leases), unhealthy: unhealthy(daemon) };
-            serde_json::to_vec(&Status { replicas, lacks_vxlan: !daemon.dataplane.has_underlay() })
+            let lacks_vxlan = !daemon.dataplane.has_underlay();
+            let requires_encryption = daemon.config.requires_encryption;
+            serde_json::to_vec(&Status { replicas, lacks_vxlan, requires_encryption })
         }
         Query::Gone => serde_json::to_vec(&gone(daemon, None)),
         Query::GoneAmong { leases } => serde_json::to_vec(&gone(daemon, Some(leases))),
@@ -144,11 +157,16 @@ mod tests {
     #[test]
     fn version_0_6_and_this_one_read_the_status_of_each_other() {
         let replicas = ReplicaStatus { gone: [EndpointId([7; 32])].into(), ..ReplicaStatus::default() };
-        let new = serde_json::to_vec(&Status { replicas: replicas.clone(), lacks_vxlan: true }).unwrap();
+        let new = serde_json::to_vec(&Status {
+            replicas: replicas.clone(),
+            lacks_vxlan: true,
+            requires_encryption: true,
+        })
+        .unwrap();
         assert_eq!(serde_json::from_slice::<ReplicaStatus>(&new).unwrap(), replicas);
         assert!(serde_json::from_slice::<Status>(&new).unwrap().lacks_vxlan);
 
         let old = serde_json::to_vec(&replicas).unwrap();
-        assert_eq!(serde_json::from_slice::<Status>(&old).unwrap(), Status { replicas, lacks_vxlan: false });
+        assert_eq!(serde_json::from_slice::<Status>(&old).unwrap(), Status { replicas, ..Status::default() });
     }
 }
