@@ -209,6 +209,36 @@ fn a_member_that_moves_to_a_public_address_keeps_its_encrypted_networks() {
 }
 
 #[test]
+fn a_join_discards_the_own_cluster_only_if_it_succeeds() {
+    let mut cluster = founded_at("10.8.0.1", 2);
+    create(&cluster.labs[0], "blue", &[]).succeeded("the default network");
+
+    create(&cluster.labs[1], "mine", &["--subnet=10.5.0.0/24"]).succeeded("the own network");
+    for name in ["a", "b"] {
+        cluster.labs[1].run_idle(name, &["--net=mine"]);
+    }
+    let own = cluster.status(1).cluster;
+    let assert_is_kept = |cluster: &Cluster| {
+        assert_eq!(cluster.status(1).cluster, own);
+        cluster.labs[1].wait_until_reaches("a", "b");
+    };
+
+    let arguments = ["10.8.0.1", "--advertise-addr=203.0.113.2", "--discard", "--allow-unencrypted"];
+    assert_says(&join(&cluster, 1, &arguments[..3]).stderr, &["203.0.113.2 is a public", ": blue: "]);
+    assert_is_kept(&cluster);
+
+    // The daemon crashes just after it has moved its files.
+    cluster.labs[1].kill9();
+    cluster.labs[1].sh(&format!("cd {DATA_DIR}; mv cluster cluster.replaced"));
+    cluster.labs[1].start();
+    assert_is_kept(&cluster);
+
+    join(&cluster, 1, &arguments).succeeded("the join");
+    cluster.labs[1].ok_again(&["cluster", "leave", "--force"]);
+    assert_eq!(cluster.status(1).membership, Membership::Alone);
+}
+
+#[test]
 fn a_founder_that_became_public_exposes_its_networks_only_to_nodes_that_agree() {
     let mut cluster = founded_at("10.8.0.1", 2);
     create(&cluster.labs[0], "blue", &[]).succeeded("the default network");

@@ -28,8 +28,8 @@ use super::lost_changes::{self, WITNESSES};
 use super::member::{Member, TransportSlot};
 use super::snapshot::{self, SnapshotFileError};
 use super::{
-    ClusterHandle, Config, ELECTION_TICKS, damage, discovery, maintenance, outages, reachability,
-    reconcile_members,
+    ClusterHandle, Config, ELECTION_TICKS, damage, discovery, maintenance, outages, own_cluster,
+    reachability, reconcile_members,
 };
 use crate::group::{Group, Settings};
 use crate::identity::{
@@ -254,21 +254,36 @@ impl ClusterHandle {
     pub(super) async fn resume(&self) -> Result<(), ClusterError> {
         let _membership_lock = self.0.membership_lock.lock().await;
         let config = &self.0.config;
+        if let Some(identity) = damage::load_checked(config)? {
+            return self.run_stored(identity).await;
+        }
+
+        // Files may be left over from a failed attempt to create or join a cluster.
+        if let Err(error) = remove_files(&config.dir) {
+            tracing::warn!("cannot remove the files of a former cluster membership: {error}");
+        }
+        self.restore_own_cluster().await
+    }
+
+    async fn run_stored(&self, identity: Identity) -> Result<(), ClusterError> {
+        if let Err(error) = address::follow_configuration(&self.0.config, identity.cluster) {
+            tracing::warn!("cannot store this node's address, so keep using --listen: {error}");
+        }
+        self.run(identity).await?;
+        self.catch_up().await
+    }
+
+    /// Returns to the cluster that an unsuccessful join has [set aside](own_cluster), unless this node is a member of another one.
+    async fn restore_own_cluster(&self) -> Result<(), ClusterError> {
+        let config = &self.0.config;
+        if self.node().is_some() || !own_cluster::restore(&config.dir)? {
+            return Ok(());
+        }
+
+        tracing::info!("returning to this node's own cluster, because the join has not succeeded");
         match damage::load_checked(config)? {
-            Some(identity) => {
-                if let Err(error) = address::follow_configuration(config, identity.cluster) {
-                    tracing::warn!("cannot store this node's address, so keep using --listen: {error}");
-                }
-                self.run(identity).await?;
-                self.catch_up().await
-            }
-            // Files may be left over from a failed attempt to create or join a cluster.
-            None => {
-                if let Err(error) = remove_files(&config.dir) {
-                    tracing::warn!("cannot remove the files of a former cluster membership: {error}");
-                }
-                Ok(())
-            }
+            Some(identity) => self.run_stored(identity).await,
+            None => Ok(()),
         }
     }
 
@@ -504,13 +519,53 @@ impl ClusterHandle {
         let info = config.info_at(own.advertised());
         let (joined, reached_at, join_attempt) = self.request_admission(request, &token, &info).await?;
         check_joined(&joined, &token)?;
-        self.remove_member().await?;
-        let may_expose = request.allow_unencrypted || config.allows_unencrypted;
-        let undecided = (!may_expose).then(|| UndecidedJoin::begin(self));
+
+        if let Ok(identity) = self.member().map(|member| member.identity()) {
+            self.stop().await;
+            if let Err(error) = own_cluster::set_aside(&config.dir) {
+                self.run(Identity::clone(&identity)).await?;
+                return Err(error.into());
+            }
+        }
 
         let contacts = Contacts::after_join(request, &joined, reached_at);
+        let entered = self.enter_joined(request, own, joined, contacts, join_attempt.key).await;
+        let node = match entered {
+            Ok(node) => node,
+            Err(error) => {
+                self.restore_own_cluster().await?;
+                return Err(error);
+            }
+        };
+        own_cluster::discard(&config.dir);
+
+        let member = self.member()?;
+        let cluster = member.identity().cluster;
+        member.record_certificate().await;
+        if self.is_behind_nat() {
+            let warnings = vec![self.warn_of_nat(info.address)];
+            return Ok(ClusterJoined { cluster, node, role: Role::Learner, warnings });
+        }
+
+        let role = self.state().node(node).map_or(token.role, |own| own.wanted);
+        Ok(ClusterJoined { cluster, node, role, warnings: self.warn_of_alternates().await })
+    }
+
+    /// Enters the cluster that has admitted this node, and leaves it again if its state does not arrive or is refused.
+    async fn enter_joined(
+        &self,
+        request: &ClusterJoin,
+        own: OwnAddress,
+        joined: Joined,
+        contacts: Contacts,
+        key: Secret,
+    ) -> Result<NodeId, ClusterError> {
+        let config = &self.0.config;
+        self.remove_member().await?;
+        let may_expose = request.allow_unencrypted || config.allows_unencrypted;
+        let _undecided = (!may_expose).then(|| UndecidedJoin::begin(self));
+
         let Joined { cluster, recoveries, node, issued, authority, cross, trusted, nodes } = joined;
-        let key = join_attempt.key;
         let identity = Identity { cluster, recoveries, node, issued, key, authority, cross, trusted };
         make_private_dir(&config.dir)?;
         task::block_in_place(|| create(&config.dir.join(LOG), node, InitialLog::Joiner))?;
@@ -524,16 +579,7 @@ impl ClusterHandle {
         if !may_expose && let Err(refusal) = exposure::check_join(self, node).await {
             return Err(self.undo_join(refusal).await?);
         }
-        drop(undecided);
-        self.member()?.record_certificate().await;
-
-        if self.is_behind_nat() {
-            let warnings = vec![self.warn_of_nat(info.address)];
-            return Ok(ClusterJoined { cluster, node, role: Role::Learner, warnings });
-        }
-
-        let role = self.state().node(node).map_or(token.role, |own| own.wanted);
-        Ok(ClusterJoined { cluster, node, role, warnings: self.warn_of_alternates().await })
+        Ok(node)
     }
 
     /// Leaves the cluster that this node has just joined, and returns the error to report. The node may be a voter by now, so it
@@ -731,7 +777,8 @@ impl ClusterHandle {
         if !force && !is_last && member.fenced().is_none() {
             member.remove_itself().await?;
         }
-        self.remove_member().await
+        self.remove_member().await?;
+        self.restore_own_cluster().await
     }
 }
 

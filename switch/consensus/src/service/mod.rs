@@ -17,7 +17,7 @@
 //! show that it was lost; see `damage.rs`.
 //!
 //! Modules in reading order: `member`, `cluster_thread`, `commit_times`, `answer`, `manage`, `reconcile_members`, `maintenance`,
-//! `expired`, `authority`, `refusals`, `duplicate_nodes`, `discovery`, `contacts`, `address`, `lifecycle`, `exposure`,
+//! `expired`, `authority`, `refusals`, `duplicate_nodes`, `discovery`, `contacts`, `address`, `lifecycle`, `exposure`, `own_cluster`,
 //! `outages`, `lost_changes`, `report`, `damage`, `backup_marker`, `snapshot`, `recovery`.
 #![forbid(unsafe_code)]
 
@@ -72,6 +72,7 @@ mod manage;
 mod member;
 mod node_report;
 mod outages;
+mod own_cluster;
 mod reachability;
 mod reconcile_members;
 mod recovery;
