@@ -207,6 +207,9 @@ pub struct Join {
     /// Path of the container's network namespace.
     #[serde(rename = "SandboxKey", default, deserialize_with = "null")]
     pub sandbox: String,
+    /// The container's ports, which Docker Engine asks one of its endpoints to publish later.
+    #[serde(rename = "Options", default, deserialize_with = "null", skip_serializing)]
+    pub options: Connectivity,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

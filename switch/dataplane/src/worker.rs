@@ -59,6 +59,7 @@
 //! [`decide`]: vswitch_datapath::forward::decide
 //! [`DropReason::TapGone`]: vswitch_datapath::forward::DropReason::TapGone
 
+use std::collections::BTreeSet;
 use std::io::IoSlice;
 use std::net::IpAddr;
 use std::num::NonZeroUsize;
@@ -616,6 +617,19 @@ impl Dataplane {
         let output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
         self.command(self.owner(&output, port), move |worker| worker.publish(port, publications))?
             .map_err(|source| PublishError::Poll { port, source })
+    }
+
+    /// See [`Gateway::expect_publication`].
+    pub fn expect_publication(
+        &self,
+        port: PortId,
+        udp_ports: BTreeSet<u16>,
+        until: Instant,
+    ) -> Result<(), WorkerError> {
+        let output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
+        self.command(self.owner(&output, port), move |worker| {
+            worker.pipeline.gateway.expect_publication(port, udp_ports, until);
+        })
     }
 
     /// Returns the clients of the published UDP ports of the container on the switch port `port`.

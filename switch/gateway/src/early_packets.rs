@@ -26,13 +26,29 @@ pub struct TargetPorts {
     pub unpublished_udp: BTreeSet<u16>,
 }
 
-/// The target ports of each switch port, with the time at which its device was attached.
+/// The target ports of each switch port, with the times until which their packets can be early.
 #[derive(Debug, Default)]
-pub(crate) struct EarlyPackets(Map<PortId, (TargetPorts, Instant)>);
+pub(crate) struct EarlyPackets(Map<PortId, Entry>);
+
+#[derive(Debug)]
+struct Entry {
+    targets: TargetPorts,
+    relayed_until: Instant,
+    unpublished_until: Instant,
+}
 
 impl EarlyPackets {
     pub fn add_port(&mut self, port: PortId, targets: TargetPorts, now: Instant) {
-        self.0.insert(port, (targets, now));
+        let relayed_until = now + RELAY_TIMEOUT;
+        self.0.insert(port, Entry { targets, relayed_until, unpublished_until: now + PUBLISH_TIMEOUT });
+    }
+
+    /// Treats the datagrams from these UDP ports as early, until the next attempt to publish or the time `until`.
+    pub fn expect_publication(&mut self, port: PortId, udp_ports: BTreeSet<u16>, until: Instant) {
+        if let Some(entry) = self.0.get_mut(&port) {
+            entry.targets.unpublished_udp = udp_ports;
+            entry.unpublished_until = until;
+        }
     }
 
     pub fn remove_port(&mut self, port: PortId) {
@@ -41,21 +57,21 @@ impl EarlyPackets {
 
     /// Whether an unknown segment from this TCP port may belong to an intact connection through another node.
     pub fn may_be_relayed(&self, port: PortId, source_port: u16, now: Instant) -> bool {
-        let Some((targets, attached_at)) = self.0.get(&port) else { return false };
-        now < *attached_at + RELAY_TIMEOUT && targets.relayed_tcp.contains(&source_port)
+        let Some(entry) = self.0.get(&port) else { return false };
+        now < entry.relayed_until && entry.targets.relayed_tcp.contains(&source_port)
     }
 
     /// Whether a datagram from this UDP port lacks its published socket so far. A peer such as WireGuard would follow it to any other
     /// host port.
     pub fn awaits_publication(&self, port: PortId, source_port: u16, now: Instant) -> bool {
-        let Some((targets, attached_at)) = self.0.get(&port) else { return false };
-        now < *attached_at + PUBLISH_TIMEOUT && targets.unpublished_udp.contains(&source_port)
+        let Some(entry) = self.0.get(&port) else { return false };
+        now < entry.unpublished_until && entry.targets.unpublished_udp.contains(&source_port)
     }
 
     /// Records an attempt to publish. A port that it has left out sends like any unpublished port.
     pub fn record_publication(&mut self, port: PortId) {
-        if let Some((targets, _)) = self.0.get_mut(&port) {
-            targets.unpublished_udp.clear();
+        if let Some(entry) = self.0.get_mut(&port) {
+            entry.targets.unpublished_udp.clear();
         }
     }
 }

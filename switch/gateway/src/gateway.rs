@@ -1,6 +1,7 @@
 //! The gateway's entry points. They pass each packet, socket event and timer to its flow, together with the state of the flow's
 //! protocol.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{TcpListener, UdpSocket};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -188,6 +189,11 @@ impl Gateway {
     #[inline]
     pub fn is_hairpinned_reply(&self, decision: &Decision<'_>, frame: &Frame<'_>) -> bool {
         self.io.hairpins.is_hairpinned_reply(decision, frame)
+    }
+
+    /// Drops the datagrams from these UDP ports of the container on `port`, until its ports are published or the time `until`.
+    pub fn expect_publication(&mut self, port: PortId, udp_ports: BTreeSet<u16>, until: Instant) {
+        self.early.expect_publication(port, udp_ports, until);
     }
 
     /// Replaces the published ports of the container on `port`. Connections that were already accepted stay open.

@@ -7,9 +7,11 @@ use std::thread;
 use std::time::Duration;
 
 use vswitch_tests::ctl::assert_says;
+use vswitch_tests::docker::Docker;
 use vswitch_tests::netns::inside;
 use vswitch_tests::outside::SERVER;
 use vswitch_tests::wait::{DEADLINE, eventually};
+use vswitch_tests::{Lab, Outside};
 
 use super::site::Site;
 use crate::encryption::SetOnDrop;
@@ -24,12 +26,7 @@ fn start(site: &Site) -> (UdpSocket, UdpSocket) {
     (site.bind("vpn", (Ipv4Addr::UNSPECIFIED, PUBLISHED)), peer)
 }
 
-#[test]
-fn a_published_port_keeps_its_source_port() {
-    let site = Site::with(&[]);
-    let (socket, peer) = start(&site);
-    site.lab.ok(&["network", "create", "other"]);
-
+fn while_sending(socket: &UdpSocket, peer: &UdpSocket, steps: impl FnOnce()) {
     let is_over = AtomicBool::new(false);
     thread::scope(|scope| {
         let _stop = SetOnDrop(&is_over);
@@ -40,7 +37,31 @@ fn a_published_port_keeps_its_source_port() {
                 thread::sleep(Duration::from_micros(200));
             }
         });
+        steps();
+    });
+}
 
+/// Checks the datagrams in the peer's queue, and then waits for one more.
+fn assert_source_port(peer: &UdpSocket, after: &str) {
+    let check = || {
+        let (_, from) = peer.recv_from(&mut [0; 16]).ok()?;
+        assert_eq!(from.port(), PUBLISHED, "after {after}");
+        Some(())
+    };
+
+    peer.set_nonblocking(true).unwrap();
+    while check().is_some() {}
+    peer.set_nonblocking(false).unwrap();
+    check().expect("datagrams arrive");
+}
+
+#[test]
+fn a_published_port_keeps_its_source_port() {
+    let site = Site::with(&[]);
+    let (socket, peer) = start(&site);
+    site.lab.ok(&["network", "create", "other"]);
+
+    while_sending(&socket, &peer, || {
         let steps = [
             ("disconnect", "net"),
             ("connect", "net"),
@@ -51,20 +72,33 @@ fn a_published_port_keeps_its_source_port() {
         ];
         for (index, (verb, network)) in steps.into_iter().cycle().take(5 * steps.len()).enumerate() {
             site.lab.ok(&["network", verb, network, "vpn"]);
-            if index % steps.len() == 0 {
-                continue;
+            if index % steps.len() != 0 {
+                assert_source_port(&peer, &format!("`{verb} {network}`, step {index}"));
             }
+        }
+    });
+}
 
-            // Empty the peer's queue, and then wait for one more datagram.
-            let check = || {
-                let (_, from) = peer.recv_from(&mut [0; 16]).ok()?;
-                assert_eq!(from.port(), PUBLISHED, "after `{verb} {network}`, step {index}");
-                Some(())
-            };
-            peer.set_nonblocking(true).unwrap();
-            while check().is_some() {}
-            peer.set_nonblocking(false).unwrap();
-            check().expect("datagrams arrive");
+#[test]
+fn a_published_port_keeps_its_source_port_after_docker_network_connect() {
+    let outside = Outside::new();
+    let docker = Docker::beside(Lab::with(outside.machine(), &["--docker-plugin"]));
+    for network in ["a", "b"] {
+        docker.does(&["network", "create", "-d", "vswitch", network]);
+    }
+    docker.starts("vpn", &["--net=b", &format!("--publish={PUBLISHED}:{PUBLISHED}/udp")]);
+
+    let peer = outside.bind((SERVER[0], 0));
+    peer.set_read_timeout(Some(DEADLINE)).unwrap();
+    let netns = docker.path(format!("/proc/{}/ns/net", docker.pid("vpn")));
+    let socket = inside(&netns, || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, PUBLISHED))).unwrap();
+    docker.does(&["network", "disconnect", "b", "vpn"]);
+
+    // Docker moves the default route and the ports to the network whose name sorts first.
+    while_sending(&socket, &peer, || {
+        for network in ["b", "a"] {
+            docker.does(&["network", "connect", network, "vpn"]);
+            assert_source_port(&peer, &format!("`docker network connect {network}`"));
         }
     });
 }

@@ -205,7 +205,9 @@ impl ClusterError {
             Rejected(rejected) => rejected.kind(),
             NotProposed(error) => error.kind(),
             Denied(denied) => denied_kind(denied),
-            InACluster(_) | HasNetworks(_) | Unencrypted { .. } | OutdatedTokens => ErrorKind::Conflict,
+            InACluster(_) | HasNetworks(_) | Unencrypted { .. } | BecamePublic { .. } | OutdatedTokens => {
+                ErrorKind::Conflict
+            }
             NotInACluster | NotListening | Token(_) | NoAddress => ErrorKind::Invalid,
             NoSuchNode(_) => ErrorKind::NotFound,
             Snapshot(_) => ErrorKind::Invalid,

@@ -4,12 +4,13 @@
 //! its choice changes, it revokes the ports from the old endpoint before it assigns them to the new one. Since Docker 28, a
 //! container may use one endpoint for IPv4 and another for IPv6; see [`families`](super::families).
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_proto::command::{OwnedChange, PortRange, PortRequest, Protocol, PublishMode, PublishedPort};
 use vswitch_proto::docker::{self, Answer, Connectivity, OperInfo, PortBinding};
-use vswitch_proto::id::{ContainerId, RequestId};
+use vswitch_proto::id::{ContainerId, PortId, RequestId};
 
 use super::endpoint::{endpoint_in, unknown_endpoint};
 use super::families::{Families, is_answered, missing_family, siblings, with_numbers};
@@ -29,11 +30,31 @@ use vswitch_state::{Container, Uplink, of_cluster};
 /// Maximum time to wait for the kernel to destroy the interface of an exited container.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Maximum time that datagrams wait for Docker Engine to publish their port on a new endpoint, which it may not choose at all.
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// The programs that bind the published ports of Docker's bridges.
 const DOCKER_PROGRAMS: [&str; 3] = ["docker-proxy", "dockerd", "rootlesskit"];
 
 const BRIDGE_ADVICE: &str = "if this container is also on a Docker bridge without IPv6, Docker publishes its ports on both \
     networks, so enable IPv6 on that bridge and recreate the container";
+
+/// Keeps a joining container's published UDP ports from sending through a random host port. Docker Engine moves the default route of a
+/// running container before it publishes the ports.
+pub(super) async fn expect_ports(control: &Control, port: PortId, options: &Connectivity) {
+    let udp = options.ports.iter().filter(|binding| binding.proto == PROTOCOL_UDP);
+    let udp_ports: BTreeSet<u16> = udp.map(|binding| binding.port).collect();
+    if udp_ports.is_empty() {
+        return;
+    }
+
+    // An unresponsive worker is reported on its next use.
+    let until = Instant::now() + PUBLISH_TIMEOUT;
+    _ = control
+        .daemon
+        .blocking(move |daemon| daemon.dataplane.expect_publication(port, udp_ports, until))
+        .await;
+}
 
 pub async fn publish(control: &Control, request: docker::ProgramConnectivity) -> Result<Answer, Error> {
     let endpoint = container_of(&request.endpoint);

@@ -314,7 +314,7 @@ pub async fn delete(control: &Control, request: docker::Endpoint) -> Result<Answ
 
 /// Records that Docker Engine is moving an endpoint's interface into a container, and returns the settings to apply there.
 pub async fn join(control: &Control, request: docker::Join) -> Result<Answer, Error> {
-    let docker::Join { network, endpoint, sandbox } = request;
+    let docker::Join { network, endpoint, sandbox, options } = request;
     if !Path::new(&sandbox).is_absolute() || sandbox.len() > PATH_BYTES_MAX || sandbox.contains('\0') {
         return Err(invalid("the sandbox key is not the path of a network namespace"));
     }
@@ -347,6 +347,7 @@ pub async fn join(control: &Control, request: docker::Join) -> Result<Answer, Er
         control.host.docker_dns.update().await;
         if let Some(interface) = interface {
             task::spawn(remove_qdisc_when_moved(Arc::clone(&control.daemon), interface.port, interface.mac));
+            super::connectivity::expect_ports(control, interface.port, &options).await;
         }
 
         let internal = docker.internal || network.internal;
