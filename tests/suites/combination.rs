@@ -1,9 +1,9 @@
 //! The combination test: three real daemons get random commands over all features, mixed with faults.
 //!
 //! A seed determines the hosts and a script of several rounds. Each round has commands, a fault with more commands during it, and
-//! then the healing. After the healing, the system must agree with a simple model. In the last but one round, one host is behind
-//! NAT, needs a relay to reach a voter, and then sees the cluster lose its quorum. In the last round, two hosts are behind NAT, and their
-//! relay fails. Then everything is removed.
+//! then the healing. After the healing, the system must agree with a simple model. In the last but one round, one host leaves by
+//! force and is locked out. It then is behind NAT, needs a relay to reach a voter, and sees the cluster lose its quorum. In the last round,
+//! two hosts are behind NAT, and their relay fails. Then everything is removed.
 //!
 //! | module | content |
 //! | --- | --- |

@@ -13,6 +13,8 @@ use vswitch_tests::{Cluster, Host, Lab};
 
 use crate::encryption::{MARKER, deliver};
 
+mod engines;
+
 const TOPOLOGY: &str = "/tmp/far.clab.yml";
 
 /// Adds a machine that has both a private and a public address, and whose daemon has no cluster address yet.

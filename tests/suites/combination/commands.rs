@@ -199,7 +199,7 @@ impl Command {
         let name = |id: &ContainerId| model.containers[id].reference();
         let net = |id: &NetworkId| &model.networks[id].name;
         match self {
-            Command::CreateNetwork(network) => create_network_line(model.next_network, network),
+            Command::CreateNetwork(network) => create_network_line(model, network),
             Command::RemoveNetwork(id, _) => format!("network rm {}", net(id)),
             Command::Create { kind, networks, port, .. } => create_line(model, *kind, networks, *port),
             Command::Remove(id) => format!("rm -f {}", name(id)),
@@ -328,7 +328,13 @@ fn link<'a>(model: &'a mut Model, id: &ContainerId, network: &NetworkId) -> &'a 
     container(model, id).links.iter_mut().find(|link| link.network == *network).unwrap()
 }
 
-fn create_network_line(id: NetworkId, network: &Network) -> String {
+fn create_network_line(model: &Model, network: &Network) -> String {
+    let id = model.next_network;
+    let has_tunnels =
+        matches!(network.kind, NetworkKind::Overlay | NetworkKind::OverlayWire | NetworkKind::BridgedLan);
+    // A public host that is not a member could not join if the network left the choice open.
+    let may_be_public = has_tunnels && HOSTS.into_iter().any(|host| model.hosts.is_public(host));
+
     let kind = match network.kind {
         NetworkKind::Bridge => "-d bridge",
         NetworkKind::Overlay => "-d overlay",
@@ -343,7 +349,8 @@ fn create_network_line(id: NetworkId, network: &Network) -> String {
         (network.is_lan() && !network.has_dhcp, " --subnet=10.8.0.0/24 --ip-range=10.8.0.192/27".into()),
         (network.has_ipv6, format!(" --ipv6 --subnet=fd10:{id}::/64")),
         (network.is_internal, " --internal".into()),
-        (network.is_encrypted, " -o encrypted".into()),
+        (network.is_encrypted && !model.encrypts_by_default(), " -o encrypted".into()),
+        (!network.is_encrypted && may_be_public, " -o encrypted=false".into()),
     ];
     let options: String = options.into_iter().filter(|(is_set, _)| *is_set).map(|(_, text)| text).collect();
     format!("network create {kind}{options} {}", network.name)

@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 
+use super::commands::Command;
 use super::faults::Fault;
 use super::hosts::Addressing;
 use super::model::{Container, ContainerKind, Endpoint, Model, NetworkKind, Reach};
@@ -16,6 +17,11 @@ pub fn features(script: &Script) -> BTreeSet<String> {
     for step in &script.steps {
         features.insert(variant_name(step));
         match step {
+            Step::Run(Command::CreateNetwork(network))
+                if network.is_encrypted && model.encrypts_by_default() =>
+            {
+                features.insert("encrypted by default".into());
+            }
             Step::Run(command) => _ = features.insert(variant_name(command)),
             Step::Inject(fault) => features.extend(at_fault(&model, *fault)),
             Step::Check => features.extend([traffic(&model), ports(&model), rootless(&model)].concat()),

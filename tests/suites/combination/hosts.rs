@@ -29,7 +29,7 @@ pub enum Addressing {
     Single,
     /// The interface has two addresses.
     Second,
-    /// The address is on `lo`, and the other hosts have a route to it.
+    /// The address is public and on `lo`, and the other hosts have a route to it.
     Loopback,
     /// The interface also has a temporary IPv6 address (RFC 8981).
     Temporary,
@@ -80,11 +80,15 @@ impl Hosts {
         let number = host as u8 + 1;
         let ip = match (self.variants[host].addressing, self.is_ipv6) {
             (Addressing::Second, false) => Ipv4Addr::new(10, 8, 0, 10 + number).into(),
-            (Addressing::Loopback, false) => Ipv4Addr::new(10, 9, 0, number).into(),
-            (Addressing::Loopback, true) => Ipv6Addr::new(0xfd09, 0, 0, 0, 0, 0, 0, number.into()).into(),
+            (Addressing::Loopback, false) => Ipv4Addr::new(203, 0, 113, number).into(),
+            (Addressing::Loopback, true) => Ipv6Addr::new(0x2001, 0xdb8, 9, 0, 0, 0, 0, number.into()).into(),
             _ => lan_address(host, self.is_ipv6),
         };
         SocketAddr::new(ip, PORT)
+    }
+
+    pub fn is_public(&self, host: HostId) -> bool {
+        self.variants[host].addressing == Addressing::Loopback
     }
 
     /// Returns the shell commands that give a host its variant's addresses, and its routes to the other nodes.

@@ -196,6 +196,11 @@ impl Link {
 }
 
 impl Model {
+    /// Whether a new overlay network is encrypted without the option.
+    pub fn encrypts_by_default(&self) -> bool {
+        self.members.iter().any(|host| self.hosts.is_public(*host))
+    }
+
     /// Returns the model of a new cluster.
     pub fn new(hosts: Hosts) -> Model {
         let default_network = |host| (host, Network::new("bridge".into(), NetworkKind::Bridge, host));

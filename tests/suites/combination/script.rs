@@ -80,8 +80,18 @@ pub enum Step {
     AwaitDetection,
     /// Checks that all containers in an encrypted network reach each other, although two of their hosts have no direct path.
     CheckRelay(NetworkId),
+    /// Takes a host out of the cluster while its containers are in overlay networks, and joins it again.
+    Evict(HostId, Eviction),
     Heal,
     Check,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub enum Eviction {
+    /// The host runs `cluster leave --force`.
+    Leave,
+    /// Another host runs `node rm --lost`.
+    Lost,
 }
 
 pub struct Script {
@@ -96,7 +106,7 @@ impl Step {
             Step::Inject(fault) => model.fault = Some(*fault),
             Step::AwaitSpares => model.spares = model.used_overlays(),
             Step::Heal => (model.fault, model.spares) = Default::default(),
-            Step::AwaitDetection | Step::CheckRelay(_) | Step::Check => {}
+            Step::AwaitDetection | Step::CheckRelay(_) | Step::Evict(..) | Step::Check => {}
         }
     }
 
@@ -166,11 +176,15 @@ impl Generator {
         self.outlast(fault);
     }
 
-    /// Adds a round in which one host is behind NAT. It first loses its path to a voter, and then that voter fails.
+    /// Adds a round in which one host is evicted twice, and then is behind NAT. It first loses its path to a voter, and then that voter fails.
     fn small_cluster(&mut self) {
         HOSTS.into_iter().for_each(|host| self.run_if_allowed(Command::Join(host)));
         let can_leave = |host: &HostId| Command::Leave(*host).is_allowed(&self.model);
         let home = HOSTS.into_iter().filter(can_leave).choose(&mut self.random).unwrap();
+        self.push(Step::Evict(home, Eviction::Leave));
+        self.push(Step::Evict(home, Eviction::Lost));
+        self.push(Step::Check);
+
         self.move_behind_nat(home);
         self.run_commands();
 

@@ -25,7 +25,7 @@ use super::guest::Card;
 use super::hosts::{self, HOSTS, HostId, Hosts, OUTSIDER};
 use super::model::{ContainerId, ContainerKind, Endpoint, Impairment, Model, NetworkId, Serial, ipv4};
 use super::rig::Rig;
-use super::script::Step;
+use super::script::{Eviction, Step};
 use super::vm::Vm;
 use crate::gateway::client_addresses::{DUMMY, SECOND_DUMMY};
 
@@ -177,6 +177,7 @@ impl World {
             }
             Step::AwaitDetection => self.wait_for_detection(),
             Step::CheckRelay(network) => checks::relay_carries_traffic(self, *network),
+            Step::Evict(host, eviction) => self.evict(*host, *eviction),
             Step::Heal => {
                 checks::send_secrets(self);
                 checks::avoid_the_failed_host(self);
@@ -220,12 +221,9 @@ impl World {
                 partition_and_heal(lab, outbound);
                 partition_both_ways_and_heal(lab, &self.model, *container, *network);
             }
-            Command::Join(_) | Command::JoinBehindNat(_) => {
+            Command::Join(host) | Command::JoinBehindNat(host) => {
                 hosts::set_nat(lab, matches!(command, Command::JoinBehindNat(_)));
-                let member = *self.model.voters().next().unwrap();
-                let token: ClusterToken =
-                    eventually("there is a token", || self.get(member, "cluster/token?role=voter"));
-                fs::write(lab.path(TOKEN_FILE), token.token.0).unwrap();
+                self.write_token(*host);
             }
             _ => {}
         }
@@ -273,6 +271,38 @@ impl World {
         if !is_acknowledged {
             self.run(command, true);
         }
+    }
+
+    /// Takes a host out of the cluster and joins it again. Its containers must keep their interfaces, and send nothing unencrypted.
+    fn evict(&mut self, host: HostId, eviction: Eviction) {
+        let other = (host + 1) % HOSTS.len();
+        if matches!(eviction, Eviction::Lost) {
+            let token = |lab: &Lab| lab.ok_again(&["cluster", "token", "show", "-q"]);
+            let old_token = token(self.lab(other));
+            self.lab(other).ok(&["node", "rm", "--lost", &format!("host{host}")]);
+            assert_ne!(token(self.lab(other)), old_token);
+            checks::send_secrets(self);
+        }
+
+        self.lab(host).ok(&["cluster", "leave", "--force"]);
+        self.model.members.remove(&host);
+        eventually("the cluster settles", || checks::membership(self));
+        checks::send_secrets(self);
+        self.wiretap.check(self);
+
+        let join = Command::Join(host);
+        self.write_token(host);
+        self.run(&join, false);
+        join.apply(&mut self.model);
+        eventually("the cluster settles", || checks::membership(self));
+        eventually("the endpoints have their leases again", || checks::networks(self));
+    }
+
+    fn write_token(&self, host: HostId) {
+        let member = *self.model.voters().next().unwrap();
+        let token: ClusterToken =
+            eventually("there is a token", || self.get(member, "cluster/token?role=voter"));
+        fs::write(self.lab(host).path(TOKEN_FILE), token.token.0).unwrap();
     }
 
     fn wait_for_detection(&self) {
