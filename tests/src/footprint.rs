@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::ensure;
 
-use crate::lab::{DATA_DIR, FABRIC, Lab};
+use crate::lab::{DATA_DIR, FABRIC, HOST_LINK, Lab};
 use crate::wait::eventually;
 
 /// All resources that containers use on a machine.
@@ -22,7 +22,7 @@ pub struct Footprint {
     /// machine's mounts and disappear when another program removes the mount point.
     mounts: Vec<String>,
     /// Interfaces in the machine's own network namespace. `vswitch0` is excluded, because the daemon creates it in the background
-    /// during startup.
+    /// during startup, and so is `vsw-host`, which a restart may replace.
     interfaces: String,
     /// TAPs and namespaces that the daemon holds open.
     descriptors: Vec<PathBuf>,
@@ -37,7 +37,7 @@ impl Footprint {
             processes: Vec::new(),
             namespaces: BTreeSet::new(),
             mounts: Vec::new(),
-            interfaces: lab.sh("ip -o link | sed '/: vswitch0[@:]/d; s/ qdisc.*//'"),
+            interfaces: lab.sh("ip -o link | sed '/: vswitch0[@:]/d; /: vsw-host@/d; s/ qdisc.*//'"),
             descriptors: Vec::new(),
             files: BTreeSet::new(),
         };
@@ -57,8 +57,10 @@ impl Footprint {
         let descriptors = children(&lab.path(format!("/proc/{daemon}/fd")));
         let links = descriptors.iter().filter_map(|fd| fs::read_link(fd).ok());
         footprint.descriptors = links.filter(|to| is_container_resource(to)).collect();
-        // A daemon that stops without containers removes its fabric, and the next daemon creates another.
-        for pin in [FABRIC.to_owned(), format!("/proc/{daemon}/root{DATA_DIR}/wires.netns")] {
+        // A daemon that stops without containers removes its own namespaces, and the next daemon creates others.
+        for pin in
+            [FABRIC.to_owned(), HOST_LINK.to_owned(), format!("/proc/{daemon}/root{DATA_DIR}/wires.netns")]
+        {
             let Ok(file) = fs::metadata(lab.path(pin)) else { continue };
             let fabric = PathBuf::from(format!("net:[{}]", file.ino()));
             footprint.descriptors.iter_mut().filter(|to| **to == fabric).for_each(|to| *to = FABRIC.into());

@@ -23,6 +23,9 @@ pub const DATA_DIR: &str = "/tmp/vswitch";
 /// Mount point of the network namespace that holds the peer ends of the containers' interfaces.
 pub const FABRIC: &str = "/run/vswitchd-tmp-vswitch.netns";
 
+/// Mount point of the network namespace from which the gateway connects to the host.
+pub const HOST_LINK: &str = "/run/vswitchd-tmp-vswitch.host-netns";
+
 /// The file that blocks the deletion of interfaces after [`Lab::restart_with_held_deletions`]. Each blocked deletion appends a byte.
 pub const HOLD_DELETIONS: &str = "/tmp/hold-deletions";
 

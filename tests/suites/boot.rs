@@ -146,7 +146,7 @@ fn check(lab: &Lab, members: &mut Members) {
         let mut unknown =
             directories.lines().filter(|id| !containers.iter().any(|container| container.id == **id));
         ensure!(unknown.next().is_none(), "{directories} are more than those of {containers:?}");
-        let links = lab.sh("ip -o link | grep -v -e ': lo:' -e ': vswitch0@' || true");
+        let links = lab.sh("ip -o link | grep -v -e ': lo:' -e ': vswitch0@' -e ': vsw-host@' || true");
         ensure!(links.is_empty(), "interfaces of the host: {links}");
         Ok(())
     });
@@ -329,7 +329,7 @@ impl House {
             Ok(())
         });
         let links = lab.sh("ip -o link | cut -d : -f 2 | cut -d @ -f 1 | grep -v vswitch0 | sort");
-        assert_eq!(links.split_whitespace().collect::<Vec<_>>(), ["lo", "vpn0", "vpn1", "w0"]);
+        assert_eq!(links.split_whitespace().collect::<Vec<_>>(), ["lo", "vpn0", "vpn1", "vsw-host", "w0"]);
         self.machine.assert_strangers_live();
     }
 }

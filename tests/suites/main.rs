@@ -72,6 +72,7 @@ mod graph;
 mod hangs;
 mod health;
 mod home_routers;
+mod host_link;
 mod host_port;
 mod impairment_rules;
 mod impairments;

@@ -46,8 +46,8 @@ impl Node {
     fn start(&mut self) {
         let (directory, number) = (self.directory.path().display(), self.number);
         let flags = format!(
-            "--config=/dev/null --rootless=off --ports=tap --gateway=sockets --data-dir={directory}/data \
-             --socket={directory}/api.sock --node-name=host{number} --listen={}:{CLUSTER_PORT} --vxlan-port={VXLAN_PORT}",
+            "--config=/dev/null --rootless=off --ports=tap --gateway=sockets --bypass-host-firewall \
+             --data-dir={directory}/data --socket={directory}/api.sock --node-name=host{number} --listen={}:{CLUSTER_PORT} --vxlan-port={VXLAN_PORT}",
             address(number)
         );
         let command: Vec<&str> =

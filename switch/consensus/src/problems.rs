@@ -25,6 +25,8 @@ pub enum Source {
     WithheldReplicas,
     /// A published port bypasses the firewall chain `DOCKER-USER`.
     DockerUser,
+    /// The link through which containers reach the host cannot be restored.
+    HostLink,
     /// The last write to the local store has failed.
     Store,
     /// The cluster of `--cluster-store` has refused this node.
@@ -52,6 +54,7 @@ impl Source {
             // Older nodes could not decode a new area.
             Source::WithheldReplicas => Some(ProblemArea::Ports),
             Source::DockerUser | Source::Store | Source::JoinRefusal | Source::DamagedFile => None,
+            Source::HostLink => None,
             // The member reports these together with the problems that it derives from its state.
             Source::StartCount | Source::NatFlag | Source::Renewal => None,
         }

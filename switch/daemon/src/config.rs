@@ -195,6 +195,9 @@ struct Raw {
     /// [default: auto]
     #[arg(long, value_name = "WAY", env = "VSWITCH_GATEWAY")]
     gateway: Option<Gateway>,
+    /// Let containers reach the host's services through the loopback interface, which most firewalls trust, instead of vsw-host
+    #[arg(long, env = "VSWITCH_BYPASS_HOST_FIREWALL", num_args = 0..=1, default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    bypass_host_firewall: Option<bool>,
     /// CPUs to pin the workers to, one per worker, in order [default: no pinning]
     #[arg(long, value_name = "CPU[,CPU...]", env = "VSWITCH_PIN_CPUS", value_delimiter = ',')]
     pin_cpus: Option<Vec<usize>>,
@@ -351,6 +354,8 @@ pub struct Config {
     pub ports: Ports,
     /// Default NAT mechanism, for networks that do not set one.
     pub gateway: Gateway,
+    /// Whether flows to this host use the loopback interface even if the daemon runs as root.
+    pub bypasses_host_firewall: bool,
     /// CPU to pin each worker to, or empty if workers are not pinned.
     pub pin_cpus: Vec<usize>,
     pub poll_us: u32,
@@ -517,6 +522,7 @@ impl Config {
             },
             ports: raw.ports.unwrap_or(Ports::Auto),
             gateway: raw.gateway.unwrap_or(Gateway::Auto),
+            bypasses_host_firewall: raw.bypass_host_firewall == Some(true),
             pin_cpus: raw.pin_cpus.unwrap_or_default(),
             poll_us: raw.poll_us.unwrap_or(0),
             mtu: raw.mtu.unwrap_or(1500),
@@ -592,7 +598,7 @@ impl Raw {
             pin_cpus, poll_us, mtu, default_address_pool, bip, egress_deny, egress_allow, fdb_ageing_s,
             fdb_capacity, storm_limit, no_tso, no_uso, docker_plugin, docker_host, docker_grace_s,
             no_udp_gso, no_udp_gro, no_coalesce, metrics_listen, log_format, log_level, no_cluster_ports,
-            no_dns_proxy, allow_unencrypted
+            no_dns_proxy, allow_unencrypted, bypass_host_firewall
         }
     }
 }

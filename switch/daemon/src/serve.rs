@@ -25,7 +25,7 @@ use crate::containers::stop_containers_without_scope;
 use crate::control::{Control, ControlEvent, host_addresses, leases};
 use crate::diagnostics::responder;
 use crate::fabric::{self, Fabric, RootlessFabric, VethPorts};
-use crate::host::{encryption, lost_connections, name_servers, nat_policy, successor};
+use crate::host::{encryption, host_link, lost_connections, name_servers, nat_policy, successor};
 use crate::networks::overlaps;
 use crate::orchestrators::docker::{self, Docker};
 use crate::recover::{open_namespaces, recover};
@@ -252,6 +252,7 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
 
     control.host.removals.finish().await;
     daemon.veth_ports().into_iter().for_each(VethPorts::close);
+    daemon.blocking(host_link::close).await;
     if outcome.is_ok() {
         daemon.blocking(successor::pass_on).await;
     }
@@ -442,6 +443,7 @@ fn start_dataplane(
         coalesce: config.coalesce,
         divert,
         nat,
+        host_link: host_link::open(config),
         on_port_death: Arc::new(move |port| {
             // If the queue is full, the control loop is busy. Its next tick checks for dead ports anyway.
             let _ = events.try_send(ControlEvent::PortDied(port));

@@ -85,7 +85,8 @@ use vswitch_datapath::link::LinkSettings;
 use vswitch_datapath::tables::Tables;
 use vswitch_fastpath::nat::Nat;
 use vswitch_gateway::{
-    ContainerSocket, Context, Divert, FlowInfo, Gateway, GatewayConfig, NameServers, Publication, UdpClient,
+    ContainerSocket, Context, Divert, FlowInfo, Gateway, GatewayConfig, HostLink, NameServers, Publication,
+    UdpClient,
 };
 use vswitch_proto::api::PortCounters;
 use vswitch_proto::id::{MacAddr, PortId};
@@ -169,6 +170,8 @@ pub struct DataplaneConfig {
     pub divert: Option<Divert>,
     /// Handle to kernel NAT for external connections. If `None`, all connections are proxied through host sockets.
     pub nat: Option<Nat>,
+    /// The link for flows to the host itself. If `None`, they use the loopback interface.
+    pub host_link: Option<Arc<HostLink>>,
     pub fdb: Arc<Fdb>,
     /// Called by a worker when a port's device has been removed, at most once per attachment. It must not block. See
     /// [`Dataplane::find_dead`] for missed reports.
@@ -194,6 +197,7 @@ impl Default for DataplaneConfig {
             coalesce: true,
             divert: None,
             nat: None,
+            host_link: None,
             fdb: Arc::new(Fdb::new(FdbConfig::default())),
             on_port_death: Arc::new(|port| tracing::error!(?port, "the interface of a port was removed")),
             vitals: Vitals::default(),
@@ -216,6 +220,7 @@ pub struct Dataplane {
     output: Mutex<Output>,
     tunnels: Mutex<UnderlayState>,
     name_servers: NameServers,
+    host_link: Option<Arc<HostLink>>,
 }
 
 /// The current underlay of each encapsulation, and counters carried over from previous underlays.
@@ -330,6 +335,7 @@ impl Dataplane {
             name_servers: NameServers::default(),
             fdb: Arc::clone(&config.fdb),
             nat: config.nat.clone(),
+            host_link: config.host_link.clone(),
             divert: config.divert.clone(),
             first_tunnel_port: SOURCE_PORTS.start,
         };
@@ -351,6 +357,7 @@ impl Dataplane {
             workers: Vec::with_capacity(count),
             tunnels: Mutex::default(),
             name_servers: shared.name_servers,
+            host_link: shared.host_link,
         };
 
         let forwarder = Forwarder::new(Arc::clone(&config.fdb), config.forward);
@@ -663,6 +670,10 @@ impl Dataplane {
     /// Replaces the upstream DNS servers to which the gateway forwards queries.
     pub fn set_name_servers(&self, servers: impl Into<Servers>) {
         self.name_servers.store(Arc::new(servers.into()));
+    }
+
+    pub fn host_link(&self) -> Option<&HostLink> {
+        self.host_link.as_deref()
     }
 
     /// Replaces the VXLAN underlay, which connects this host to other hosts. Pass `None` to remove it.

@@ -123,7 +123,12 @@ pub(crate) fn handle_request(
         Some((key, ..)) => key,
         None => {
             let host = egress::reach_from(cx.tables, entry, packet.destination, Service::Echo)?;
-            let mapping = EchoMapping::open(tuple, side.mac, host, cx.now).map_err(|e| refuse(&e))?;
+            let open = || EchoMapping::open(tuple, side.mac, host, cx.now);
+            let mapping = match &gateway.io.host_link {
+                Some(link) if cx.tables.outside.is_host(host) => link.open(open),
+                _ => open(),
+            };
+            let mapping = mapping.map_err(|e| refuse(&e))?;
             gateway.add_mapping(cx, Flow::Echo(Box::new(mapping)))?
         }
     };

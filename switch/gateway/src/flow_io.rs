@@ -16,6 +16,7 @@ use vswitch_sys::ip::PacketSender;
 
 use crate::hairpin::HairpinTable;
 use crate::handshakes::Handshakes;
+use crate::host_link::HostAccess;
 use crate::scheduler::FlowScheduler;
 
 /// Epoll token of the timers. Flow keys never collide with this token or the two below.
@@ -46,6 +47,8 @@ pub(crate) struct Io {
     /// IP identification for the next fragmented packet to a container.
     pub(crate) next_id: u32,
     pub(crate) hairpins: Arc<HairpinTable>,
+    /// The link for flows to the host itself. If `None`, they use the loopback interface.
+    pub(crate) host_link: Option<HostAccess>,
     /// The forwarding database, which also tracks the clients that connect through other nodes.
     pub(crate) fdb: Arc<Fdb>,
 }

@@ -35,6 +35,7 @@ use crate::flow::{After, ContainerSide, Flow, FlowKey, FlowPage, FlowTable};
 use crate::flow_io::{FIRST_PACKETS, GatewayCells, HELD_SYNS, Io, TIMER};
 use crate::hairpin::{Divert, HairpinTable};
 use crate::handshakes::Handshakes;
+use crate::host_link::{HostAccess, HostLink};
 use crate::mappings::Mappings;
 use crate::offload::Offload;
 use crate::receive_buffer::ReceiveBuffer;
@@ -91,6 +92,8 @@ pub struct GatewayConfig {
     /// Handle to kernel NAT. If `None`, all flows are proxied.
     pub nat: Option<Nat>,
     pub divert: Option<Divert>,
+    /// The link for flows to the host itself. If `None`, they use the loopback interface.
+    pub host_link: Option<Arc<HostLink>>,
     /// The first of the UDP source ports that tunnels use. Flows get lower host ports.
     pub first_tunnel_port: u16,
 }
@@ -147,6 +150,10 @@ impl Gateway {
             raw_sender: None,
             next_id: 0,
             hairpins,
+            host_link: config
+                .host_link
+                .clone()
+                .map(|link| HostAccess::new(link, Arc::clone(&config.name_servers))),
             fdb: Arc::clone(&config.fdb),
         };
         io.poll(&io.scheduler.timer, TIMER)?;
@@ -199,6 +206,9 @@ impl Gateway {
     /// Replaces the published ports of the container on `port`. Connections that were already accepted stay open.
     pub fn publish(&mut self, port: PortId, publications: Vec<Publication>) -> io::Result<()> {
         self.early.record_publication(port);
+        if let Some(link) = &mut self.io.host_link {
+            link.set_published(port, &publications);
+        }
 
         let mut tcp = Vec::new();
         let mut udp = Vec::new();
@@ -547,6 +557,9 @@ impl Gateway {
             self.io.scheduler.fire_timer();
         }
 
+        if let Some(link) = &mut self.io.host_link {
+            link.set_published(port, &[]);
+        }
         self.early.remove_port(port);
         self.eviction.remove_port(port);
         self.offload.remove_port(port);

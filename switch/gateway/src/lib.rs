@@ -44,6 +44,7 @@
 //! | `tcp`, `udp`, `echo`, `icmp_errors`, `resolver` | One module per protocol, including its published ports |
 //! | `lost_addresses` | Detects that the host has lost a flow's source address |
 //! | `early_packets` | Packets that a container sends before the gateway knows its flows and published ports |
+//! | `host_link` | Flows to the host itself, which must pass its firewall |
 //! | `offload` | Kernel NAT |
 //! | `hairpin`, `remote_containers` | Published ports with a client on this host, or with a container on another host |
 //!
@@ -62,6 +63,7 @@ pub use flow::{FlowInfo, FlowKey, FlowPage};
 pub use flow_io::GatewayCells;
 pub use gateway::{Gateway, GatewayConfig, Listener, Publication};
 pub use hairpin::Divert;
+pub use host_link::{HostLink, LinkNumber};
 pub use resolver::NameServers;
 pub use tcp::lost::ContainerSocket;
 pub use tcp::published::replicas::SPARE_PORT;
@@ -81,6 +83,7 @@ mod flow_io;
 mod gateway;
 mod hairpin;
 mod handshakes;
+mod host_link;
 pub mod host_policy;
 mod icmp_errors;
 mod lost_addresses;

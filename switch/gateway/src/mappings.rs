@@ -41,7 +41,7 @@ pub(crate) struct MappingUsage {
     pub(crate) last: Instant,
     pub(crate) sent_bytes: u64,
     pub(crate) received_bytes: u64,
-    is_answered: bool,
+    pub(crate) is_answered: bool,
     /// Whether the mapping has sent to any port other than the DNS port.
     has_other_peers: bool,
 }

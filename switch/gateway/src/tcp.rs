@@ -16,8 +16,7 @@ use vswitch_datapath::budget::Cost;
 use vswitch_datapath::forward::{DropReason, EntryPoint};
 use vswitch_datapath::frame::headers::PROTOCOL_TCP;
 use vswitch_datapath::frame::packet::Packet;
-use vswitch_datapath::gateway::clients::LocalClient;
-use vswitch_datapath::gateway::egress::{Service, reach, reach_from, source_for};
+use vswitch_datapath::gateway::egress::{Service, reach, reach_from};
 use vswitch_datapath::gateway::icmp::Problem;
 use vswitch_datapath::gateway::tcp::reorder::ReorderQueue;
 use vswitch_datapath::gateway::tcp::segment::{
@@ -30,6 +29,7 @@ use vswitch_proto::id::PortId;
 use vswitch_sys::tcp;
 
 use crate::hairpin::HairpinGuard;
+use crate::host_link::SILENCE;
 use crate::offload::Offload;
 use crate::offload::tcp::ProxyFallback;
 use crate::port_counts::PortCounts;
@@ -49,6 +49,7 @@ mod peer_liveness;
 pub(crate) mod published;
 mod receive_queue;
 mod renumbering;
+mod to_host;
 
 /// Maximum number of data frames written to a container before other flows are served.
 const BURST: usize = 8;
@@ -106,6 +107,8 @@ pub(crate) struct ProxiedConnection {
     reason: SocketReason,
     /// Set while the connection waits for its host address to come back.
     address_loss: Option<AddressLoss>,
+    /// The socket's destination, if the connection uses the host link.
+    linked_to: Option<SocketAddr>,
 }
 
 /// The result of handling a TCP segment from a container.
@@ -135,7 +138,8 @@ pub(crate) fn handle_segment(
         remote: Some(SocketAddr::new(packet.destination, port_at(2))),
     };
 
-    if segment.flags & (SYN | ACK | RST) == SYN {
+    let is_syn = segment.flags & (SYN | ACK | RST) == SYN;
+    if is_syn {
         gateway.io.handshakes.record_syn(tuple, cx.now);
     }
     if segment.has(RST)
@@ -149,6 +153,7 @@ pub(crate) fn handle_segment(
         let io = &mut gateway.io;
         let parts = packet.segment_bytes.map_or(1, |bytes| payload.len().div_ceil(bytes.into()));
         let outcome = match (flow, &mut gateway.offload.kernel) {
+            (Flow::Proxied(flow), _) if is_syn && flow.must_leave_link(io, cx) => Outcome::Renewed,
             (Flow::Proxied(flow), _) => {
                 flow.handle_segment(&segment, payload, parts, key, io, &mut gateway.proxy, cx)
             }
@@ -180,7 +185,7 @@ pub(crate) fn handle_segment(
     let addresses = entry.network.gateway.and_then(|gateway| tuple.tcp_addresses(gateway.mac, side.mac));
     let addresses = addresses.ok_or(DropReason::EgressInvalid)?;
     // Only local containers may open connections. A container on another host uses that host's gateway.
-    if segment.flags & (SYN | ACK | RST) == SYN && entry.port().is_some() {
+    if is_syn && entry.port().is_some() {
         return open_outbound(gateway, cx, entry, tuple, addresses, packet, &segment);
     }
 
@@ -250,15 +255,13 @@ fn connect(
     reason: SocketReason,
 ) -> Result<(), DropReason> {
     let to = SocketAddr::new(ip, addresses.source_port);
-    let from = source_for(ip);
+    let linked_to = to_host::linked_destination(&gateway.io, cx, to);
     let connected = if is_resolver {
         resolver::stream::connect(gateway, cx, tuple.port).map(|socket| (socket, None))
     } else if cx.tables.outside.is_host(ip) {
-        let client = LocalClient { port: tuple.port, address: tuple.container };
-        let connected = gateway.io.hairpins.connect(client, to, || gateway.ports.connect(to, from));
-        connected.map(|(socket, hairpin)| (socket, Some(hairpin)))
+        to_host::connect(gateway, tuple, to, linked_to).map(|(socket, hairpin)| (socket, Some(hairpin)))
     } else {
-        gateway.ports.connect(to, from).map(|socket| (socket, None))
+        gateway.ports.connect(to, None).map(|socket| (socket, None))
     };
 
     let (socket, hairpin) = match connected {
@@ -272,14 +275,21 @@ fn connect(
         }
     };
 
+    // The kernel usually completes a handshake over the host link within connect(2).
+    let may_be_blocked = linked_to.is_some() && socket.peer_addr().is_err();
+
     ending::begin_stream(&socket);
     let machine = Machine::from_container(syn, initial_seq(&tuple, cx.now), mss_of(&tuple, cx), cx.now);
     let can_peek_from = gateway.proxy.can_peek_from[usize::from(ip.is_ipv6())];
     let mut flow = ProxiedConnection::new(tuple, addresses, socket, can_peek_from, machine, reason, cx.now);
     (flow.is_opening, flow.hairpin) = (true, hairpin);
+    flow.linked_to = linked_to;
 
     let key = gateway.add(Flow::Proxied(Box::new(flow)))?;
     gateway.io.handshakes.begin(tuple, key, cx.now);
+    if may_be_blocked {
+        gateway.io.scheduler.wake_about(key, cx.now + SILENCE);
+    }
     Ok(())
 }
 
@@ -406,6 +416,7 @@ impl ProxiedConnection {
             waiting: None,
             reason,
             address_loss: None,
+            linked_to: None,
         }
     }
 
@@ -589,6 +600,7 @@ impl ProxiedConnection {
             Some(libc::EACCES | libc::EPERM) => Problem::Prohibited,
             _ => return self.machine.fail(),
         };
+        self.report_blocked(io, cx.now);
         io.report_syn(cx, self.tuple.port, &self.addresses, self.machine.syn(), problem);
         self.machine.abandon();
     }
@@ -650,6 +662,7 @@ impl ProxiedConnection {
             return After::End;
         }
 
+        self.watch_link(key, io, cx.now);
         self.machine.expire(cx.now);
         if self.reorder.expire(cx.now) {
             self.machine.report_gap();

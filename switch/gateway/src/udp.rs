@@ -30,6 +30,7 @@ use vswitch_sys::udp::{self, Received};
 use crate::container_writer::{ContainerWriter, PIECES_MAX};
 use crate::datagram_socket::{DatagramSocket, Failures, QUOTED_BYTES, refusal};
 use crate::hairpin::{HairpinGuard, HairpinTable};
+use crate::host_link::LinkNumber;
 use crate::icmp_errors::relayed;
 use crate::lost_addresses::LostAddresses;
 use crate::mappings::MappingUsage;
@@ -42,6 +43,7 @@ use send_batch::BatchKey;
 mod offloaded;
 mod published;
 mod send_batch;
+mod to_host;
 
 pub use published::UdpClient;
 pub(crate) use published::publish;
@@ -78,6 +80,8 @@ pub(crate) struct UdpMapping {
     /// Hairpin table entry, present once the container has sent to a service on this host.
     hairpin: Option<Box<HairpinGuard>>,
     offloaded: OffloadedFlows,
+    /// The host link, if the socket is behind it. The tuple then has the only destination.
+    link: Option<LinkNumber>,
 }
 
 /// A cached decision on how to send to one destination.
@@ -108,7 +112,8 @@ pub(crate) fn handle_datagram(
 
     // Replies to the clients of a published port are sent from the published socket.
     let published = published::find(gateway, side.port, datagram.source, remote);
-    let key = match published.or_else(|| gateway.flows.find(&tuple).map(|(key, ..)| key)) {
+    let linked = to_host::mapping(gateway, cx, entry, tuple, side.mac, remote, published)?;
+    let key = match linked.or(published).or_else(|| gateway.flows.find(&tuple).map(|(key, ..)| key)) {
         Some(key) => key,
         None if entry.port().is_none() => return Err(DropReason::EgressUnknown),
         None if gateway.early.awaits_publication(side.port, datagram.source, cx.now) => {
@@ -170,6 +175,10 @@ pub(crate) fn external_addresses(
     tuple: &FlowTuple,
 ) -> Option<[SocketAddr; 2]> {
     let seen = tuple.remote?;
+    if let Some((_, Flow::Udp(mapping))) = gateway.flows.find(tuple) {
+        return mapping.linked_addresses();
+    }
+
     let published = published::find(gateway, tuple.port, tuple.container.port(), seen);
     let key = published.or_else(|| Some(gateway.flows.find(&FlowTuple { remote: None, ..*tuple })?.0))?;
     let Flow::Udp(mapping) = gateway.flows.get_mut(key)? else { return None };
@@ -244,6 +253,7 @@ impl UdpMapping {
             lost: LostAddresses::default(),
             hairpin: None,
             offloaded: OffloadedFlows::default(),
+            link: None,
         }
     }
 
@@ -313,6 +323,7 @@ impl UdpMapping {
         }
 
         let ip = egress::reach(cx.tables, network, seen.ip(), Service::Udp(seen.port()))?;
+        let ip = self.link.map_or(ip, |link| link.translate(ip));
         if ip != seen.ip() {
             self.host = Some((ip, seen.ip()));
         }
@@ -335,7 +346,7 @@ impl UdpMapping {
     /// Registers the socket in the hairpin table before its first datagram to this host, so that other workers can identify the
     /// sending container.
     fn register_use_of_host(&mut self, hairpins: &Arc<HairpinTable>, cx: &Context<'_>, route: &CachedRoute) {
-        let is_new = self.hairpin.is_none() && self.published.is_none();
+        let is_new = self.hairpin.is_none() && self.published.is_none() && self.link.is_none();
         if is_new && cx.tables.outside.is_host(route.to.ip()) {
             let client = LocalClient { port: self.tuple.port, address: self.tuple.container };
             self.hairpin = Some(hairpins.add_datagram_socket(client, self.sockets[route.socket].port()));
@@ -360,6 +371,12 @@ impl UdpMapping {
             self.route = self.route.filter(|route| route.seen != seen || route.from == message.local);
             return Some((seen, container));
         }
+        if let Some(seen) = self.tuple.remote {
+            let is_reply =
+                message.source.port() == seen.port() && cx.tables.outside.is_host(message.source.ip());
+            return is_reply.then_some((seen, self.tuple.container.ip()));
+        }
+
         let is_known = message.source.port() != 0
             && (self.peers.contains(peer(cx, message.source)) || self.offloaded.has(message.source));
         is_known.then(|| (self.seen(message.source), self.tuple.container.ip()))
@@ -488,9 +505,11 @@ impl UdpMapping {
         io.report(cx, self.tuple.port, &packet, reporter, problem);
     }
 
-    /// Whether the mapping uses this host port. Always false for a published port.
+    /// Whether the mapping uses this host port. Always false for a published port, and behind the host link.
     pub fn occupies(&self, port: u16) -> bool {
-        self.published.is_none() && self.sockets.iter().any(|socket| socket.port() == port)
+        self.published.is_none()
+            && self.link.is_none()
+            && self.sockets.iter().any(|socket| socket.port() == port)
     }
 
     /// Returns the mapping's usage, or `None` for a published port, which never expires.
@@ -533,6 +552,7 @@ impl UdpMapping {
     }
 
     pub fn expire(&mut self, key: FlowKey, io: &mut Io, offload: &mut Offload, cx: &Context<'_>) -> After {
+        self.report_silence(io, cx.now);
         self.check_all(key, io, offload, cx);
         if self.published.is_some() { After::Keep } else { self.usage.expire(key, io, cx.now) }
     }

@@ -32,6 +32,16 @@ pub(super) fn set_up(interface: &str, has_addresses: bool) {
     }
 }
 
+/// Keeps the kernel from giving an interface in the calling thread's namespace any IPv6 address, even a link-local one. If `enables`
+/// is true, the interface carries IPv6 even if the namespace disables it for new interfaces.
+pub(super) fn without_addresses(interface: &str, enables: bool) {
+    set(interface, "accept_ra", "0");
+    set(interface, "addr_gen_mode", "1");
+    if enables {
+        set(interface, "disable_ipv6", "0");
+    }
+}
+
 /// Waits until the namespace accepts packets for the IPv6 addresses that were just added to it.
 ///
 /// An address that skips duplicate address detection can be bound at once and is never listed as tentative. However, the kernel adds

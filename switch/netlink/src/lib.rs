@@ -49,6 +49,7 @@ mod bypass;
 mod docker_bridges;
 mod firewall;
 mod host;
+mod host_link;
 mod ipv6;
 mod lenient;
 mod link_attributes;
@@ -72,6 +73,7 @@ pub use host::{
     Addresses, Interface, StableAddress, address_changes, addresses, interfaces, path_changes,
     stable_addresses, way_changes,
 };
+pub use host_link::HostPair;
 pub use ipv6::{accept_routers, enable_ipv6, ignore_routers};
 pub use link_watch::{LinkChanges, LinkState, LinkWatch};
 pub use moved::{Route, add_routes, move_link, return_link, set_routes_to};

@@ -69,6 +69,11 @@ impl Tracking {
         original.and_then(ends).is_some_and(|ends| ends != [host, remote] && ends != [remote, host])
     }
 
+    /// Returns whether there is an entry for packets from the first address to the second.
+    pub fn has_entry(&mut self, protocol: u8, ends: [SocketAddr; 2]) -> bool {
+        self.ask([GET_ENTRY, REQUEST], ends[0].is_ipv4(), &tuple(ORIGINAL, protocol, ends)).is_ok()
+    }
+
     /// Marks a TCP connection as established in conntrack, with `time` as its timeout. Conntrack then accepts any sequence number
     /// on the connection, as it does after flowtable offload. The entry also keeps NAT from assigning the same tuple to another
     /// connection.

@@ -1,7 +1,7 @@
 //! Network namespaces (network_namespaces(7)).
 //!
 //! A [`NetNs`] holds a file descriptor for a namespace and thereby keeps the namespace alive. [`NetNs::run`] runs code inside a
-//! namespace on a temporary thread, so no other thread ever switches namespaces. [`NetNs::run_series`] lets many such calls share
+//! namespace on a temporary thread, so the caller keeps its namespace. [`NetNs::run_series`] lets many such calls share
 //! one temporary thread, which still ends with the call that started it. A socket or TAP descriptor stays in the
 //! namespace in which it was opened, regardless of where it is used later.
 //!
@@ -222,18 +222,18 @@ impl NetNs {
         visited
     }
 
-    /// Runs `f` inside the namespace on the calling thread, which is in the namespace `own` before and afterward.
-    fn visit_from(&self, own: &NetNs, f: impl FnOnce()) -> io::Result<()> {
+    /// Runs `f` inside the namespace on the calling thread, which is in the namespace `own` before and afterward. Unlike
+    /// [`NetNs::run`], this does not block. The caller must be allowed to enter `own`, and `f` must not start threads.
+    pub fn visit_from<T>(&self, own: &NetNs, f: impl FnOnce() -> T) -> io::Result<T> {
         if self == own {
-            f();
-            return Ok(());
+            return Ok(f());
         }
 
         setns(&self.file, CloneFlags::CLONE_NEWNET)?;
-        f();
-        // After a failure, the series must not continue in the wrong namespace.
+        let output = f();
+        // After a failure, the thread must not continue in the wrong namespace.
         setns(&own.file, CloneFlags::CLONE_NEWNET).expect("the thread may enter its own namespace");
-        Ok(())
+        Ok(output)
     }
 
     /// Moves the calling thread into the namespace. Returns `false` without trying if it is already there, because an unprivileged

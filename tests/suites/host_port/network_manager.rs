@@ -9,6 +9,8 @@ use vswitch_tests::process::{Output, Process};
 use vswitch_tests::wait::wait_until;
 use vswitch_tests::{Host, Lab};
 
+use crate::host_link::Service;
+
 const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
 /// Script that starts udev and D-Bus. udev also hears of the real machine's devices, so it gets its own /dev and only the rules of
@@ -41,7 +43,9 @@ fn the_host_keeps_its_address_when_networking_is_turned_off_and_on() {
     lab.ok(&["network", "create", "--subnet", "10.7.0.0/24", "blue"]);
     lab.run_idle("web", &["--net=blue"]);
     lab.ok(&["network", "connect", "blue", "host"]);
-    wait_for_state(&lab, "vsw-blue", "unmanaged via udev rule");
+    for interface in ["vsw-blue", "vsw-host"] {
+        wait_for_state(&lab, interface, "unmanaged via udev rule");
+    }
 
     // NetworkManager still manages other TAP interfaces, and this one shows when it has acted.
     lab.sh("ip tuntap add other mode tap; ip link set other up; ip address add 10.6.0.1/24 dev other");
@@ -51,6 +55,8 @@ fn the_host_keeps_its_address_when_networking_is_turned_off_and_on() {
     wait_until("the other address is removed", addresses, |shown| !shown.contains("10.6.0.1"));
     lab.sh("nmcli networking on");
 
-    assert_says(&addresses(), &["10.7.0.3/24"]);
+    assert_says(&addresses(), &["10.7.0.3/24", "169.254.255.1/30"]);
+    let service = Service::start(&lab.path("/proc/1/ns/net"), 5000);
+    service.assert_reached(&lab.netns("web"), [10, 7, 0, 1].into());
     lab.wait_until_reaches("web", "10.7.0.3");
 }

@@ -12,8 +12,10 @@ use vswitch_proto::api::{Error, ErrorKind, ProblemArea, Severity};
 use super::Control;
 use super::reconcile::follow_cluster;
 use crate::host::docker_bridges;
+use crate::host::host_link;
 use crate::shared::waits::{Pauses, Wanted};
 use crate::shared::{Daemon, error};
+use vswitch_consensus::problems::Source;
 use vswitch_netlink::{self as netlink, Addresses, NetlinkError};
 use vswitch_state::plan::Surroundings;
 use vswitch_sys::netns::NetNs;
@@ -35,6 +37,10 @@ pub async fn refresh(daemon: &Arc<Daemon>) -> bool {
         })
         .await;
 
+    if let Ok(found) = &found {
+        repair_host_link(daemon, found.ipv6.is_some()).await;
+    }
+
     let before = daemon.host_addresses();
     let now = match found {
         Ok(found) => found,
@@ -53,6 +59,15 @@ pub async fn refresh(daemon: &Arc<Daemon>) -> bool {
         daemon.set_host_addresses(now);
     }
     has_changed
+}
+
+async fn repair_host_link(daemon: &Arc<Daemon>, has_ipv6: bool) {
+    let repaired = daemon.blocking(move |daemon| host_link::repair(daemon, has_ipv6)).await;
+    let problem = repaired.err().map(|error| {
+        let remedy = "fix that, or restart vswitchd";
+        (Severity::Error, format!("containers cannot reach the services of this host: {error}; {remedy}"))
+    });
+    daemon.problems.set(Source::HostLink, problem);
 }
 
 /// Returns this node's cluster address if it is not assigned to any interface of the host. An address from a VPN or from DHCP can
@@ -102,14 +117,19 @@ fn host_addresses(found: Addresses, daemon: &Daemon) -> Surroundings {
     let own = daemon.cluster.own_address();
     let cluster = own.into_iter().flat_map(|own| [own.listen.port(), own.advertised().port()]);
     let metrics = config.metrics_listen.map(|address| address.port());
+
+    // The gateway's sockets behind the host link count as the host's own, but no container may send to them.
+    let sources = daemon.dataplane.host_link().into_iter().flat_map(|link| link.number.sources());
+    let sources: Vec<IpNet> = sources.map(IpNet::from).collect();
+
     Surroundings {
-        host: found.local,
+        host: [found.local, sources.clone()].concat(),
         on_ports: found.on_ports,
         ipv4: found.ipv4,
         ipv6: found.ipv6,
         ipv6_routers: found.ipv6_routers,
         peers: daemon.cluster.alternate_addresses().values().map(SocketAddr::ip).collect(),
-        deny: found.broadcast.into_iter().chain(config.egress_deny.iter().copied()).collect(),
+        deny: found.broadcast.into_iter().chain(sources).chain(config.egress_deny.iter().copied()).collect(),
         docker_bridges: docker_bridges::find(config, &found.docker_routes),
         own_ports: cluster.chain([config.vxlan_port]).chain(metrics).collect(),
         vxlan_port: config.vxlan_port,

@@ -39,6 +39,7 @@ pub mod encryption;
 mod error;
 pub mod foreign_routes;
 pub mod health;
+pub mod host_link;
 pub mod interface;
 pub mod lan;
 pub mod lost_connections;

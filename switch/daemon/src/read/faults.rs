@@ -84,7 +84,7 @@ impl FaultKind {
             Source::TunnelsBehindNat => Some(FaultKind::Area(ProblemArea::Underlay)),
             Source::UnneededPath => Some(FaultKind::Area(ProblemArea::Encryption)),
             Source::WithheldReplicas => Some(FaultKind::WithheldReplicas),
-            Source::DockerUser => Some(FaultKind::Host),
+            Source::DockerUser | Source::HostLink => Some(FaultKind::Host),
             Source::DamagedFile => Some(FaultKind::DamagedFile),
             // These are among the member's problems.
             Source::StartCount | Source::NatFlag => None,

@@ -56,6 +56,9 @@ impl ProxiedConnection {
         if self.listener.is_some() {
             return None;
         }
+        if let Some(to) = self.linked_to {
+            return self.socket.as_ref().map(|_| to.ip());
+        }
         Some(self.socket.as_ref()?.local_addr().ok()?.ip().to_canonical())
     }
 
@@ -106,7 +109,8 @@ impl ProxiedConnection {
         };
 
         // A connection to the host itself does not depend on a VPN.
-        let is_routable = self.reason == SocketReason::Host || !is_private(peer.ip());
+        let is_routable =
+            self.reason == SocketReason::Host || self.linked_to.is_some() || !is_private(peer.ip());
         is_routable && own_address(peer).is_ok()
     }
 }

@@ -444,7 +444,9 @@ impl<'a> Steps<'a> {
                     published.container_port
                 )
             }
-            None => format!("delivered to port {port} of this host, if a program listens there"),
+            None => format!(
+                "delivered to port {port} of this host, if a program listens there and the firewall allows it"
+            ),
         }
     }
 
