@@ -17,6 +17,9 @@ use crate::{Host, binary};
 /// Root directory of Debian 13 with systemd.
 const ROOT: &str = "/var/cache/vswitch/debian13-systemd";
 
+/// Like [`ROOT`], with ufw, fail2ban, dnsmasq and nginx.
+const SERVER_ROOT: &str = "/var/cache/vswitch/debian13-systemd-server";
+
 const BOOT_SCRIPT: &str = include_str!("systemd/boot");
 
 /// Directory on the outer host that holds the files that the machine has changed.
@@ -44,6 +47,7 @@ pub fn as_user(script: &str) -> String {
 pub struct Systemd {
     /// The boot script, which exits at poweroff, and the pid of systemd on the outer host.
     running: Option<(Process, String)>,
+    root: &'static str,
     outer: Host,
     group: ControlGroup,
 }
@@ -54,23 +58,30 @@ impl Systemd {
     /// # Panics
     /// If the machine does not boot.
     pub fn boot_new() -> Systemd {
+        Systemd::boot_from(ROOT)
+    }
+
+    /// Like [`Systemd::boot_new`], with ufw, fail2ban, dnsmasq and nginx.
+    pub fn boot_new_server() -> Systemd {
+        Systemd::boot_from(SERVER_ROOT)
+    }
+
+    fn boot_from(root: &'static str) -> Systemd {
         Need::Root.require();
         Need::Installed("dpkg-deb").require();
-        Need::Installed(ROOT).require();
-        assert!(Path::new(ROOT).exists(), "{ROOT} is missing; `packaging/setup newer` makes it");
+        Need::Installed(root).require();
+        assert!(Path::new(root).exists(), "{root} is missing; `packaging/setup newer` makes it");
         let outer = Host::new();
         fs::write(outer.path("/tmp/boot"), BOOT_SCRIPT).expect("the host has a /tmp");
-        let programs = binary("vswitchd");
-        let mut package = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/package"));
-        package.arg("deb").arg(programs.parent().expect("a file has a directory"));
-        package.arg(outer.path("/tmp/packages")).env("COMPRESSION", "none");
-        let made = Output::of(package, b"");
-        assert_eq!(made.code, 0, "{made:?}");
+        make_package(
+            binary("vswitchd").parent().expect("a file has a directory"),
+            &outer.path("/tmp/packages"),
+        );
         outer.sh(&format!(
             "install -D /tmp/packages/vswitch_*.deb {DISK}/upper{PACKAGE}; rm -r /tmp/packages
              install -d {DISK}/upper/etc; echo nameserver {ROUTER} >{DISK}/upper/etc/resolv.conf"
         ));
-        let mut machine = Systemd { running: None, outer, group: ControlGroup::new() };
+        let mut machine = Systemd { running: None, root, outer, group: ControlGroup::new() };
         machine.boot();
         machine
     }
@@ -87,7 +98,7 @@ impl Systemd {
              ip -n guest link set eth0 up
              ip -n guest route add default via {ROUTER}"
         ));
-        let mut script = Process::spawn(&self.outer, &["sh", "/tmp/boot", ROOT, DISK, &self.group.name]);
+        let mut script = Process::spawn(&self.outer, &["sh", "/tmp/boot", self.root, DISK, &self.group.name]);
         let pid = eventually("systemd starts", || {
             assert_eq!(script.try_wait(), None, "{}", script.output());
             let pid = fs::read_to_string(self.outer.path(format!("{DISK}/pid")))?;
@@ -135,6 +146,12 @@ impl Systemd {
         self.sh(&format!("dpkg --install {PACKAGE}; systemctl is-active vswitchd"));
     }
 
+    /// Installs a package with the programs of another build.
+    pub fn install_package_of(&self, programs: &Path) {
+        make_package(programs, &self.path("/root/other"));
+        self.sh("dpkg --install /root/other/vswitch_*.deb; rm -r /root/other; systemctl is-active vswitchd");
+    }
+
     /// Creates the directory [`IMAGE_ROOT`] with busybox, and imports it into Docker as the image `busybox`.
     pub fn import_image(&self) {
         self.sh(&format!(
@@ -172,6 +189,14 @@ impl Systemd {
         self.wait_for("systemctl is-active user@1000");
         self.sh(&as_user("systemctl --user enable --now vswitchd"));
     }
+}
+
+/// Builds a Debian package from a directory of programs.
+fn make_package(programs: &Path, destination: &Path) {
+    let mut package = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/package"));
+    package.arg("deb").arg(programs).arg(destination).env("COMPRESSION", "none");
+    let made = Output::of(package, b"");
+    assert_eq!(made.code, 0, "{made:?}");
 }
 
 impl Drop for Systemd {

@@ -2,6 +2,7 @@
 
 mod defaults;
 mod handover;
+mod home_server;
 mod plugin_socket;
 mod restore;
 mod service;
