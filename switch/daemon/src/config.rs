@@ -552,21 +552,26 @@ impl Config {
             log_level: raw.log_level.unwrap_or(LogLevel::Info),
         };
 
-        if !(1..=64).contains(&config.workers) {
-            return Err(ConfigError::Workers(config.workers));
+        config.check_ranges(processors)?;
+        Ok(config)
+    }
+
+    fn check_ranges(&self, processors: usize) -> Result<(), ConfigError> {
+        if !(1..=64).contains(&self.workers) {
+            return Err(ConfigError::Workers(self.workers));
         }
-        config.check_processors(processors)?;
-        if !(68..=65_521).contains(&config.mtu) {
-            return Err(ConfigError::Mtu(config.mtu));
+        self.check_processors(processors)?;
+        if !(68..=65_521).contains(&self.mtu) {
+            return Err(ConfigError::Mtu(self.mtu));
         }
-        if !(1..=1 << 24).contains(&config.fdb_capacity) {
-            return Err(ConfigError::FdbCapacity(config.fdb_capacity));
+        if !(1..=1 << 24).contains(&self.fdb_capacity) {
+            return Err(ConfigError::FdbCapacity(self.fdb_capacity));
         }
-        if config.data_dir.as_os_str().is_empty() || config.socket.as_os_str().is_empty() {
+        if self.data_dir.as_os_str().is_empty() || self.socket.as_os_str().is_empty() {
             return Err(ConfigError::EmptyPath);
         }
 
-        Ok(config)
+        Ok(())
     }
 
     fn check_processors(&self, processors: usize) -> Result<(), ConfigError> {
