@@ -106,6 +106,32 @@ fn an_ipv6_client_of_a_port_published_in_an_ipv4_network_has_the_dummy_address()
     );
 }
 
+/// Sends a datagram from each of several IPv6 source addresses to port 2525, with the address as its payload.
+const SEND_FROM: &str = "import socket,struct,sys
+raw=socket.socket(socket.AF_INET6,socket.SOCK_RAW,socket.IPPROTO_RAW)
+for source in sys.argv[2:]:
+    ends=b''.join(socket.inet_pton(socket.AF_INET6,ip) for ip in (source,sys.argv[1]))
+    udp=lambda checksum: struct.pack('!4H',4000,2525,48,checksum)+source.encode().ljust(40)
+    total=sum(struct.unpack('!44H',ends+struct.pack('!II',48,17)+udp(0)))
+    raw.sendto(struct.pack('!IHBB',6<<28,48,17,64)+ends+udp(65535-total%65535),(sys.argv[1],0))";
+
+#[test]
+fn a_remote_client_of_a_published_port_cannot_claim_a_loopback_address() {
+    let site = Site::with(&[]);
+    site.run("mail", &[&["--net=net"], &TWO_PORTS[..]].concat());
+    let server = MailServer::open(&site.lab.netns("mail"), &site.outside);
+
+    // Routers forward such packets, because only the receiver gives the source address a meaning.
+    let honest = SERVER[1].to_string();
+    let host = address(0)[1].to_string();
+    let sent = site.outside.distant().run(&["python3", "-c", SEND_FROM, &host, "::ffff:127.0.0.1", &honest]);
+    assert_eq!(sent.code, 0, "{sent:?}");
+
+    let mut payload = [0; 40];
+    let (_, seen) = server.udp.recv_from(&mut payload).unwrap();
+    assert_eq!((str::from_utf8(&payload).unwrap().trim(), seen.ip()), (honest.as_str(), SERVER[1]));
+}
+
 #[test]
 fn published_ports_on_two_interfaces_have_their_own_dummy_addresses() {
     let (outside, mut cluster) = cluster(2);

@@ -139,6 +139,9 @@ impl LocalClient {
 
 /// Returns whether the container on the switch port `to` routes packets for the address `client` through that port's gateway.
 fn is_routed(client: IpAddr, to: PortId, tables: &Tables) -> bool {
+    if client.is_unspecified() {
+        return false;
+    }
     if tables.role(to) == Some(Role::Remote) {
         // The container is on another host and its networks are unknown, so check the subnets of all networks. That host
         // replaces the remaining addresses that the container routes elsewhere.
@@ -151,8 +154,8 @@ fn is_routed(client: IpAddr, to: PortId, tables: &Tables) -> bool {
 
 fn is_remote(client: IpAddr) -> bool {
     match client {
-        IpAddr::V4(ip) => !ip.is_loopback() && !ip.is_link_local() && !ip.is_unspecified(),
-        IpAddr::V6(ip) => !ip.is_loopback() && !ip.is_unicast_link_local() && !ip.is_unspecified(),
+        IpAddr::V4(ip) => !ip.is_loopback() && !ip.is_link_local(),
+        IpAddr::V6(ip) => !ip.is_loopback() && !ip.is_unicast_link_local(),
     }
 }
 
@@ -208,6 +211,8 @@ mod tests {
             ("172.17.0.1", 1, "192.0.0.8", "the gateway's address"),
             ("172.17.0.2", 1, "192.0.0.8", "the container's own address"),
             ("fd00::9", 1, "100:0:0:1::8", "the container's subnet"),
+            ("0.0.0.0", 1, "192.0.0.8", "no address"),
+            ("::", 1, "100:0:0:1::8", "no address"),
             ("169.254.1.1", 1, "172.17.0.1", "link-local"),
             ("fe80::1", 1, "fd00::1", "link-local"),
             ("2001:db8::1", 4, "192.0.0.8", "the other family"),

@@ -84,6 +84,10 @@ pub(super) fn admit(
         // A reply to this port would reach a tunnel endpoint.
         return None;
     }
+    if address.is_ipv4() && message.local.is_some_and(|local| local.is_ipv6()) {
+        // Linux delivers IPv6 packets with an IPv4-mapped source, with which a remote client could claim a loopback address.
+        return None;
+    }
 
     let client = Client { address, local: message.local, socket };
     // Hide the client's real address if the server's replies to it would bypass the NAT gateway. Such replies would have to
