@@ -40,10 +40,10 @@ pub(super) fn routes(all: &[RouteMessage], links: &[Link]) -> Vec<BridgeRoute> {
     preferred.into_iter().map(describe).collect()
 }
 
-/// Whether Docker gives its bridges such a name: `docker0`, or `br-` and the beginning of a network's ID.
+/// Whether Docker gives its bridges such a name: `docker0`, `docker_gwbridge`, or `br-` and the beginning of a network's ID.
 fn is_dockers(name: &str) -> bool {
     match name.strip_prefix("br-") {
         Some(id) => id.len() == 12 && id.bytes().all(|digit| digit.is_ascii_hexdigit()),
-        None => name == "docker0",
+        None => matches!(name, "docker0" | "docker_gwbridge"),
     }
 }

@@ -22,6 +22,7 @@ fn only_what_the_host_routes_to_dockers_bridges_is_blocked() {
     site.lab.sh("add() { ip link add $1 type bridge; ip address add $2 dev $1; ip link set $1 up; }
          add br-0123456789ab 10.60.0.1/16
          add docker0 fd60::1/64
+         add docker_gwbridge 10.66.0.1/16
          add podman1 10.61.0.1/16
          add br-lan 10.62.0.1/16
          ip link add port up master docker0 type veth peer name far; ip link set far up
@@ -33,7 +34,7 @@ fn only_what_the_host_routes_to_dockers_bridges_is_blocked() {
          ip route add 0.0.0.0/1 via 10.60.0.9");
     set_name_servers(&site.lab, &[[10, 60, 0, 53].into(), SERVER[0]]);
 
-    for address in ["10.63.0.2", "10.60.0.2", "fd60::2", "10.60.7.130", "10.60.0.53"] {
+    for address in ["10.63.0.2", "10.60.0.2", "fd60::2", "10.60.7.130", "10.60.0.53", "10.66.0.2"] {
         wait_for(&site, address, "--tcp=80", true);
     }
     wait_for(&site, "10.60.0.53", "--tcp=53", false);
@@ -54,6 +55,7 @@ fn only_what_the_host_routes_to_dockers_bridges_is_blocked() {
     // The gateway would never send a packet to this server.
     site.run("asks", &["--net=net", "--dns=10.60.0.54"]);
     site.lab.wait_for_log("container asks may not reach 10.60.0.54");
+    site.lab.wait_for_log(r#"`egress-allow = ["10.60.0.80/32", "10.60.0.0/16", "fd60::/64"]`"#);
 
     site.lab.sh("ip link del br-0123456789ab");
     wait_for(&site, "10.60.0.2", "--tcp=80", false);

@@ -83,15 +83,16 @@ fn destination_of(frame: &[u8]) -> Option<IpAddr> {
 /// Returns the advice for a frame that was blocked on its way to a Docker bridge.
 pub fn remedy_for(daemon: &Daemon, frame: &[u8]) -> Option<String> {
     let subnet = subnet_of(daemon, destination_of(frame)?)?;
-    Some(format!("To allow it, {}.", remedy(&daemon.config, subnet)))
+    Some(format!("To allow it, {}.", remedy(&daemon.config, &BTreeSet::from([subnet]))))
 }
 
-fn remedy(config: &Config, subnet: IpNet) -> String {
-    let allowed: Vec<String> = config.egress_allow.iter().chain([&subnet]).map(IpNet::to_string).collect();
+fn remedy(config: &Config, subnets: &BTreeSet<IpNet>) -> String {
+    let allowed: Vec<String> = config.egress_allow.iter().chain(subnets).map(IpNet::to_string).collect();
     format!("set `egress-allow = {allowed:?}` in the configuration file of vswitchd, and restart vswitchd")
 }
 
-/// Logs the first blocked packet for each of Docker's bridges, for as long as the daemon runs.
+/// Logs the first blocked packet for each of Docker's bridges, for as long as the daemon runs. Each line also allows the bridges of
+/// the earlier lines, because the configuration file takes the key only once.
 pub async fn report(daemon: Arc<Daemon>) {
     let mut reported = BTreeSet::new();
     let mut last_sample = 0;
@@ -122,7 +123,7 @@ pub async fn report(daemon: Arc<Daemon>) {
                 tracing::warn!(
                     "{} may not reach {address}, which is on a Docker bridge: to allow it, {}",
                     container_at(daemon.snapshot().view(), port),
-                    remedy(&daemon.config, subnet)
+                    remedy(&daemon.config, &reported)
                 );
             }
         }
