@@ -277,8 +277,8 @@ fn containers_have_interfaces_of_a_driver_that_is_not_ours() {
         assert!(!lab.exec_ok("c", &["ip", "-o", "link"]).contains("eth1"));
         assert_says(&lab.fails(&["network", "rm", "ext"], 4), &["network ext is in use by a, b:"]);
         lab.ok(&["rm", "-f", "a", "b", "c"]);
-        // The gateway may have an interface of its own.
-        let links = || lab.sh("ip -o link | sed '/: vswitch0[@:]/d'");
+        // The gateway has interfaces of its own.
+        let links = || lab.sh("ip -o link | sed '/: vswitch0[@:]/d; /: vsw-host@/d'");
         wait_until("the driver's interfaces are gone", links, |links| {
             !links.contains("veth") && !links.contains(": v")
         });

@@ -585,7 +585,7 @@ fn another_ip_address_of_a_container_is_a_socket() {
 #[test]
 fn a_network_can_ask_for_the_kernel() {
     let site = Site::with(&["--gateway=sockets"]);
-    let interfaces = || site.lab.sh("ip -o link");
+    let interfaces = || site.lab.sh("ip -o link | grep -v vsw-host");
     assert!(!interfaces().contains("vswitch"), "{}", interfaces());
     site.run("other", &["--net=net"]);
     site.lab.ok(&["network", "create", "-o", "vswitch.gateway=auto", "fast"]);
