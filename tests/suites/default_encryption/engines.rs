@@ -42,9 +42,9 @@ fn a_network_of_docker_is_encrypted() {
     let docker = Docker::beside(lab);
     let options = ["--ipam-driver=vswitch", "--subnet=10.5.0.0/24", "--opt=vswitch.network=blue"];
     docker.does(&[&["network", "create", "-d", "vswitch"], &options[..], &["blue"]].concat());
-    docker.starts("c", &["--net=blue"]);
+    docker.starts("web", &["--net=blue"]);
 
-    assert_is_encrypted(&cluster, &docker.path(format!("/proc/{}/ns/net", docker.pid("c"))));
+    assert_is_encrypted(&cluster, &docker.path(format!("/proc/{}/ns/net", docker.pid("web"))));
 }
 
 #[test]

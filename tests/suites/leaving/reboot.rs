@@ -47,7 +47,7 @@ impl Site {
 
     fn wait_for_interfaces(&mut self, after: &str) {
         let lab = self.machine.lab();
-        for (ip, interface) in [("10.5.0.2", "vsw-blue"), (ROUTED, "vsw-blue"), ("10.7.0.9", "vsw-local")] {
+        for (ip, interface) in [("10.5.0.200", "vsw-blue"), (ROUTED, "vsw-blue"), ("10.7.0.9", "vsw-local")] {
             let route = || lab.sh(&format!("ip route get {ip}"));
             wait_until(&format!("{ip} is routed after {after}"), route, |route| route.contains(interface));
         }
@@ -82,8 +82,10 @@ fn the_host_sends_nothing_unencrypted(ports: &str) {
         join(voter, lab);
     };
 
-    site.cluster.labs[0].pause();
-    site.check_reboot("a reboot without a quorum", |voter, _| voter.resume());
+    site.cluster.labs[0].sh(
+        "nft 'table ip cut { chain out { type filter hook output priority 0; ip daddr 10.8.0.2 drop; }; }'",
+    );
+    site.check_reboot("a reboot without a quorum", |voter, _| drop(voter.sh("nft delete table ip cut")));
 
     remove(&site.cluster.labs[0], site.machine.lab());
     site.check_reboot("a reboot of a removed node", rejoin);
