@@ -304,7 +304,7 @@ fn a_dead_interface_is_deleted_with_its_endpoint(ports: &str) {
 
     assert_says(
         &lab.ctl(&["doctor"]).stdout,
-        &["the host's traffic", "`vswitchctl network disconnect blue host`"],
+        &["the host is cut off", "`vswitchctl network disconnect blue host`"],
     );
 
     // The host's dead interface is no foreign route, but a container cannot have a part of the subnet twice.

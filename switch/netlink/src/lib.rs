@@ -81,7 +81,7 @@ pub use parent::{Parent, parent, set_promiscuous, vlan_name};
 pub use present::{Present, present};
 pub use readings::{LinkReading, link_readings, lost_frames};
 pub use redirect::Redirect;
-pub use renumber::replace_addresses;
+pub use renumber::{replace_addresses, yield_subnets};
 pub use resolved_route::{ResolvedRoute, RouteMtu, resolve_route, route_mtu};
 pub use route_limits::limit_routes;
 pub use veth::{

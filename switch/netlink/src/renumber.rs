@@ -4,13 +4,14 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use netlink_packet_route::address::AddressMessage;
+use netlink_packet_route::address::{AddressAttribute, AddressMessage};
 use rtnetlink::Handle;
 use vswitch_sys::netns::NetNs;
 
 use super::{
     FALLBACK_METRIC_OFFSET, Link, NetlinkError, ROUTE_ORIGIN, Route, add_address, address_of, destination_of,
-    interface_of, ipv6, list, list_all_routes, metric_of, replace_route, request, unless_ipv6_off, visit,
+    existing, interface_of, ipv6, list, list_all_routes, metric_of, replace_route, request, unless_ipv6_off,
+    visit,
 };
 
 /// Gives an interface these addresses, in place of all its other addresses in the same subnets, including those that the user has added.
@@ -33,6 +34,22 @@ pub fn replace_addresses(ns: &NetNs, link: &Link, addresses: &[IpNet]) -> Result
                     ipv6::wait_until_local(&handle, &[address]).await;
                 }
             }
+        }
+        Ok(())
+    })
+}
+
+/// Lets any other route to the same IPv4 subnets take precedence over this interface, until it is [configured](super::configure) again.
+pub fn yield_subnets(ns: &NetNs, name: &str, addresses: &[IpNet]) -> Result<(), NetlinkError> {
+    visit(ns, async |handle| {
+        let link = existing(&handle, name).await?;
+        for address in addresses.iter().filter(|address| address.addr().is_ipv4()) {
+            let mut replace = handle.address().replace_ip(link.index, address.addr(), address.prefix_len());
+            replace.message_mut().attributes.push(AddressAttribute::RoutePriority(FALLBACK_METRIC_OFFSET));
+            replace
+                .execute()
+                .await
+                .map_err(request(|| format!("setting the metric of {address} on {name}")))?;
         }
         Ok(())
     })

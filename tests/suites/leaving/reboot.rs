@@ -48,8 +48,8 @@ impl Site {
     fn wait_for_interfaces(&mut self, after: &str) {
         let lab = self.machine.lab();
         for (ip, interface) in [("10.5.0.200", "vsw-blue"), (ROUTED, "vsw-blue"), ("10.7.0.9", "vsw-local")] {
-            let route = || lab.sh(&format!("ip route get {ip}"));
-            wait_until(&format!("{ip} is routed after {after}"), route, |route| route.contains(interface));
+            println!("checking {ip} after {after}");
+            wait_for_route(lab, ip, interface);
         }
     }
 
@@ -73,6 +73,11 @@ impl Site {
         });
         wait_until("nothing has drifted", || lab.ctl(&["verify"]), |output| output.code == 0);
     }
+}
+
+fn wait_for_route(lab: &Lab, ip: &str, interface: &str) {
+    let route = || lab.sh(&format!("ip route get {ip}"));
+    wait_until(&format!("{ip} is routed through {interface}"), route, |route| route.contains(interface));
 }
 
 fn the_host_sends_nothing_unencrypted(ports: &str) {
@@ -115,11 +120,45 @@ fn an_interface_waits_while_the_host_has_its_own_route_to_the_subnet() {
     let lab = site.machine.lab();
     lab.sh("ip route add 10.5.0.0/16 dev u0; ip route add 10.7.0.0/16 dev u0");
     lab.start();
-    for subnet in [SUBNET, "10.7.0.0/24"] {
-        lab.wait_for_log(&format!(" overlaps with {subnet}: remove that route"));
-    }
-    assert!(!lab.sh("ip -o link").contains("vsw-"));
+    lab.wait_for_log(" overlaps with 10.7.0.0/24: remove that route");
+    assert!(!lab.sh("ip -o link").contains("vsw-local"));
 
-    lab.sh("ip route del 10.5.0.0/16; ip route del 10.7.0.0/16");
+    // The encrypted subnet stays blocked, unless the host's LAN has the same one.
+    wait_for_route(lab, "10.5.0.200", "vsw-blue");
+    lab.sh("ip address add 10.5.0.77/24 dev u0 metric 600");
+    wait_for_route(lab, "10.5.0.200", "u0");
+
+    lab.sh("ip address del 10.5.0.77/24 dev u0; ip route del 10.5.0.0/16; ip route del 10.7.0.0/16");
     site.wait_for_interfaces("the routes are deleted");
+}
+
+#[test]
+fn a_member_blocks_an_encrypted_subnet_while_its_interface_waits() {
+    let mut site = Site::new("veth");
+    site.cluster.labs[0].ok_again(&["network", "connect", "blue", "host"]);
+    site.reboot();
+    let lab = site.machine.lab();
+    lab.sh("ip route add 10.5.0.0/16 dev u0");
+    lab.start();
+    lab.wait_for_log(&format!(" overlaps with {SUBNET}: remove that route"));
+    wait_for_route(lab, "10.5.0.200", "vsw-blue");
+
+    lab.sh("ip route del 10.5.0.0/16");
+    let peer = site.cluster.labs[0].sh("ip -4 -br address show vsw-blue | grep -o '10[.0-9]*'");
+    let ping = || lab.run(&["ping", "-c1", "-W1", peer.trim()]);
+    wait_until("the interface works", ping, |output| output.code == 0);
+    assert!(!lab.sh(&format!("ip route show {SUBNET}")).contains("metric"));
+}
+
+#[test]
+fn an_unencrypted_network_has_no_interface_after_leaving_and_a_reboot() {
+    let mut site = Site::new("tap");
+    site.cluster.labs[0].ok(&["network", "create", "-d", "overlay", "--subnet=10.9.0.0/24", "plain"]);
+    site.machine.lab().ok_again(&["network", "connect", "plain", "host"]);
+    site.machine.lab().ok(&["cluster", "leave", "--force"]);
+
+    site.reboot();
+    site.machine.lab().start();
+    site.wait_for_interfaces("a reboot");
+    wait_for_route(site.machine.lab(), "10.9.0.200", "u0");
 }

@@ -154,14 +154,24 @@ fn create_or_take_over(
 ) -> Result<Tap, InterfaceError> {
     remove_foreign_pair(daemon, attach, &[namespace])?;
 
+    let is_dead = daemon.dead_taps.has(attach.port);
+    let config = TapConfig { must_be_new: config.must_be_new && !is_dead, ..config };
     let links = if config.must_be_new { Vec::new() } else { netlink::links(namespace)? };
     let found = if config.must_be_new { None } else { identity::find(daemon, &links, &Wanted::of(attach)) };
     let name = found.map_or(&attach.interface, |link| &link.name);
     if found.is_some_and(|link| is_foreign(daemon, attach, link)) {
         return Err(TapError::Taken(name.clone()).into());
     }
-    if found.is_none() && attach.backend == Backend::Host {
-        host_endpoint::check_routes(&attach.addresses)?;
+
+    if attach.backend == Backend::Host
+        && found.is_none_or(|link| !identity::is_configured(link, attach.port))
+        && let Err(overlap) = host_endpoint::check_routes(&attach.addresses)
+    {
+        // While the interface waits, an encrypted network's traffic must not take another route.
+        if !is_dead {
+            dead::reopen(daemon, namespace, &Wanted::of(attach))?;
+        }
+        return Err(overlap);
     }
 
     let link = link_config(daemon, attach);

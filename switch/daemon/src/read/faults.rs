@@ -331,7 +331,7 @@ fn without_leases(seen: &Snapshot, blocked: &[Shown]) -> Vec<Fault> {
                 (None, Some(_)) => "the cluster has not granted its address yet",
             };
             faults.push(FaultKind::Waiting.error(format!(
-                "the host's traffic for an overlay network is dropped: {cause}; if you no longer need the network, remove its \
+                "the host is cut off from an overlay network: {cause}; if you no longer need the network, remove its \
                  interface and route with `{}`",
                 disconnect_command(seen.view(), container, &endpoint.network)
             )));

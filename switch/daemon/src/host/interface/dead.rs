@@ -12,7 +12,7 @@ use vswitch_state::plan::{self, Attach};
 use vswitch_sys::netns::NetNs;
 
 use super::identity::{self, Mark, Wanted};
-use super::{InterfaceError, host_endpoint, keeps_ipv6, mtu_for_running, routes, set_up};
+use super::{InterfaceError, keeps_ipv6, mtu_for_running, routes, set_up};
 use crate::fabric::open_tap;
 use crate::shared::Daemon;
 
@@ -39,13 +39,14 @@ fn tap_config(daemon: &Daemon) -> TapConfig {
     TapConfig { persistent: true, offloads: super::offloads(daemon), queues, ..TapConfig::default() }
 }
 
-/// Creates a dead interface from the remembered subnets, if its endpoint is the host's. It stays unfinished until it has a lease.
+/// Creates a dead interface from the remembered subnets, if its endpoint is the host's and its network is encrypted. It stays unfinished
+/// until it gets a port. The host may have moved to a LAN with the same subnet, so that LAN's route takes precedence.
 fn create_for_host(daemon: &Daemon, ns: &NetNs, wanted: &Wanted) -> Result<(), InterfaceError> {
     let seen = daemon.snapshot();
     let Some(endpoint) = seen.local.endpoint(&wanted.endpoint) else { return Ok(()) };
     let Some(interface) = &endpoint.interface else { return Ok(()) };
     let Some(known) = seen.known_overlays.get(&endpoint.network) else { return Ok(()) };
-    if seen.local.host_port().is_none_or(|host| host.id != endpoint.container) {
+    if !known.is_encrypted || seen.local.host_port().is_none_or(|host| host.id != endpoint.container) {
         return Ok(());
     }
 
@@ -62,7 +63,6 @@ fn create_for_host(daemon: &Daemon, ns: &NetNs, wanted: &Wanted) -> Result<(), I
         gateways: Vec::new(),
         route_metric: netlink::ROUTE_METRIC,
     };
-    host_endpoint::check_routes(&config.addresses)?;
 
     let name = interface.name();
     let static_routes = plan::configured_routes(known.routes.clone(), interface);
@@ -71,6 +71,7 @@ fn create_for_host(daemon: &Daemon, ns: &NetNs, wanted: &Wanted) -> Result<(), I
         Mark::unfinished(daemon, wanted.endpoint, wanted.port).write(ns, &name)?;
         netlink::ignore_routers(ns, &name)?;
         netlink::configure(ns, &name, &config)?;
+        netlink::yield_subnets(ns, &name, &config.addresses)?;
         netlink::add_routes(ns, &name, &static_routes)
     };
 
