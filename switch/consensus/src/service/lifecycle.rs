@@ -299,6 +299,8 @@ impl ClusterHandle {
     async fn run(&self, identity: Identity) -> Result<(), ClusterError> {
         let running = RunningMember::start(&self.0.config, identity, self.0.revision.clone()).await?;
         *lock(&self.0.running) = Some(running);
+        // The member may have announced its last change before the daemon could read its state.
+        self.0.revision.send_modify(|revision| *revision += 1);
         Ok(())
     }
 
