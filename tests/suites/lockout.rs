@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, UdpSocket};
 
-use vswitch_proto::api::Membership;
+use vswitch_proto::api::{Membership, Node};
 use vswitch_tests::cluster::{address, daemon};
 use vswitch_tests::ctl::{assert_says, only_line, remedy};
 use vswitch_tests::endpoint::Endpoint;
@@ -94,26 +94,43 @@ fn a_stolen_voter_is_locked_out_although_another_node_is_off() {
 }
 
 #[test]
-fn a_lock_out_removes_a_voter_that_is_off() {
+fn a_lock_out_demotes_a_voter_that_is_off() {
     const OFF: usize = 2;
     let mut cluster = with_learner(3);
     let key = |lab: &Lab| std::fs::read(lab.path(DATA_DIR).join("cluster/authority")).ok();
+    cluster.labs[0].run_idle("server", &["--net=blue"]);
+    cluster.labs[OFF].run_idle("client", &["--net=blue"]);
     assert_eq!(cluster.labs[OFF].term(), 0);
 
     let said = lock_out(&cluster.labs[0], "host3");
     assert_eq!(said.code, 0, "{said:?}");
-    assert_says(&said.stderr, &["removing voter host2 too", "join it again"]);
-    assert_eq!(node_names(&cluster.labs[0]), "host0\nhost1\n");
-    cluster.labs[0].wait_for_log(OLD_CA_DROPPED);
+    assert_says(&said.stderr, &["voter host2 is off", "now a learner"]);
+    assert!(!said.stderr.contains("another version"), "{said:?}");
+    assert_eq!(node_names(&cluster.labs[0]), "host0\nhost1\nhost2\n");
 
     cluster.labs[OFF].start();
-    wait_until_fenced(&cluster, OFF);
-    assert_ne!(key(&cluster.labs[OFF]), key(&cluster.labs[0]));
+    for index in [0, OFF] {
+        cluster.labs[index].wait_for_log(OLD_CA_DROPPED);
+    }
+    cluster.labs[OFF].wait_until_reaches("client", "server");
+    assert_eq!(key(&cluster.labs[OFF]), None);
 
-    cluster.labs[OFF].ok(&arguments(remedy(&said.stderr)));
-    cluster.join(OFF);
+    cluster.labs[0].ok_again(&arguments(remedy(&said.stderr)));
     let keys = || [0, OFF].map(|index| key(&cluster.labs[index]));
     wait_until("the node is a voter again", keys, |[first, returned]| first == returned);
+}
+
+#[test]
+fn a_lock_out_warns_of_a_node_with_another_version() {
+    let mut cluster = with_learner(2);
+    assert_eq!(cluster.labs[1].term(), 0);
+    cluster.labs[1].start_as(true);
+    let versions = || cluster.labs[0].http("GET", "/v1/nodes", "").parsed::<Vec<Node>>();
+    wait_until("the version is recorded", versions, |nodes| nodes[0].version != nodes[1].version);
+
+    let said = lock_out(&cluster.labs[0], "host2");
+    assert_eq!(said.code, 0, "{said:?}");
+    assert_says(&said.stderr, &["node host1 runs another version", "cluster ca rotate --finish"]);
 }
 
 #[test]

@@ -141,7 +141,8 @@ Template fields: .ID .Hostname .Status .ManagerStatus .Role .Address .Endpoints 
 
 const REMOVAL: &str = "Use this for permanently failed nodes. Their addresses in overlay networks are released. On a working node, run \
 'vswitchctl cluster leave' instead. A removal that would break the quorum is refused.\n\n\
-A removed machine could join again with its token, so either --lost or --keep-tokens is required.";
+A removed machine could join again with its token, so either --lost or --keep-tokens is required. --lost also demotes the \
+voters that are off; promote them again once they have returned.";
 
 #[derive(Debug, Args)]
 pub struct LsArgs {

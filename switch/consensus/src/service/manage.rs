@@ -84,10 +84,9 @@ impl Member {
 
     async fn demote(&self, node: NodeId) -> Result<Response, Response> {
         let view = self.view();
-        if view.state.node(node).is_none() {
-            return Err(Response::Denied(Denied::NotAMember(node)));
-        }
-        if !view.status.members.voters.contains(&node) {
+        let member = view.state.node(node).ok_or(Response::Denied(Denied::NotAMember(node)))?;
+        // A learner that waits for its promotion can be demoted too, and then stays a learner.
+        if !view.status.members.voters.contains(&node) && member.wanted != Role::Voter {
             return Err(Response::Denied(Denied::NotAVoter(node)));
         }
 

@@ -21,7 +21,10 @@ const UNDECIDED: &str = "a removed machine could join again with its token: add 
 const FORMER_VOTER: &str = "a former voter may have kept the cluster's CA key, with which it can pose as any node in encrypted \
     networks: run `vswitchctl cluster ca rotate`";
 
-const ROTATE: &str = "run `vswitchctl cluster ca rotate`, and remove the voters that are off";
+const ROTATE: &str = "run `vswitchctl cluster ca rotate`, and demote the voters that are off";
+
+const FINISH: &str = "if a lost machine was ever a voter, run `vswitchctl cluster ca rotate --finish`, after which the nodes \
+    that are off must join again";
 
 /// Time that a voter gets to renew its certificate, before it counts as off because it does not answer.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -46,8 +49,10 @@ async fn remove_each(client: &Client, names: Vec<String>, force: bool) -> Result
 
 /// Removes nodes, and then replaces the CA. In the other order, the nodes would get new certificates too.
 async fn lock_out(client: &Client, names: Vec<String>) -> Result<u8, Failure> {
-    let nodes: Vec<Node> = client.fetch(Call::get(&["nodes"])).await?;
+    let mut nodes: Vec<Node> = client.fetch(Call::get(&["nodes"])).await?;
     let is_rotating = check_can_rotate(client, &nodes, &names).await?;
+    let lost: Vec<_> = names.iter().filter_map(|name| find(&nodes, name)).map(|node| node.id).collect();
+    nodes.retain(|node| !lost.contains(&node.id));
 
     let code = remove_each(client, names, true).await?;
     if code != 0 {
@@ -57,32 +62,46 @@ async fn lock_out(client: &Client, names: Vec<String>) -> Result<u8, Failure> {
         return Ok(code);
     }
 
-    let mut rotation = rotate(client, is_rotating).await.map_err(|failure| {
+    let rotation = rotate(client, is_rotating).await.map_err(|failure| {
         let message = format!("the nodes are removed, but not locked out until you {ROTATE}: {failure}");
         Failure::new(failure.code(), message)
     })?;
 
-    let absent = absent_voters(client).await.map_err(|failure| {
-        let message =
-            format!("the CA was replaced, but you must still remove the voters that are off: {failure}");
-        Failure::new(failure.code(), message)
-    })?;
-    for name in &absent {
+    print(rotation_text(&rotation))?;
+    for Node { name, version, .. } in nodes.iter().filter(|node| node.version != env!("CARGO_PKG_VERSION")) {
         warn(format_args!(
-            "removing voter {name} too, because it is off and still trusts the old CA key: when it returns, run `vswitchctl cluster \
-             leave --force` on it, and join it again"
+            "node {name} runs another version ({version}), which may trust the old CA key: {FINISH}"
         ));
     }
 
-    rotation.waiting.retain(|name| !absent.contains(name));
-    let code = remove_each(client, absent.iter().map(Name::to_string).collect(), true).await?;
-    print(rotation_text(&rotation))?;
-    Ok(code)
+    demote_absent_voters(client).await.map_err(|failure| {
+        let message = format!(
+            "the CA was replaced, but you must still start the voters that are off, or demote them with `vswitchctl cluster demote \
+             NAME`: {failure}"
+        );
+        Failure::new(failure.code(), message)
+    })?;
+    Ok(0)
 }
 
-/// Returns the voters that are missing a rotation, including the learners that would become voters. When such a node returns, an
-/// attacker with the old CA key could pose as its leader, and get the new key from it.
-async fn absent_voters(client: &Client) -> Result<Vec<Name>, Failure> {
+/// Demotes the voters that are missing a rotation. When such a node returns, an attacker with the old CA key could pose as its leader,
+/// and get the new key through it. The cluster does not give that key to a learner.
+async fn demote_absent_voters(client: &Client) -> Result<(), Failure> {
+    for Node { id, name, .. } in absent_voters(client).await? {
+        let id = id.0.to_string();
+        let demoted = client.perform_warned(Call::post(&["nodes", &id, "demote"])).await;
+        demoted.map_err(|failure| Failure::new(failure.code(), format!("{name}: {failure}")))?;
+
+        warn(format_args!(
+            "voter {name} is off and still trusts the old CA key, so it is now a learner: once it has returned, run `vswitchctl \
+             cluster promote {name}`"
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the voters that are missing a rotation, including the learners that would become voters.
+async fn absent_voters(client: &Client) -> Result<Vec<Node>, Failure> {
     let deadline = Instant::now() + RETURN_TIMEOUT;
     loop {
         let status: ClusterStatus = client.fetch(Call::get(&["cluster"])).await?;
@@ -100,7 +119,7 @@ async fn absent_voters(client: &Client) -> Result<Vec<Name>, Failure> {
 
         // A voter that answers the leader learns of the rotation from it.
         voters.retain(|node| node.state == NodeState::Down);
-        return Ok(voters.into_iter().map(|node| node.name).collect());
+        return Ok(voters);
     }
 }
 
