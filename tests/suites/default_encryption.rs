@@ -211,6 +211,29 @@ fn a_member_that_moves_to_a_public_address_keeps_its_encrypted_networks() {
 }
 
 #[test]
+fn a_member_that_is_restarted_at_a_public_address_keeps_its_encrypted_networks() {
+    let mut cluster = founded_at("10.8.0.1", 2);
+    join(&cluster, 1, &["10.8.0.1"]).succeeded("the join");
+    cluster.wait_until_settled();
+    create(&cluster.labs[0], "blue", &[]).succeeded("the default network");
+    create(&cluster.labs[0], "secret", &["-o", "encrypted"]).succeeded("the encrypted network");
+    cluster.wait_until_equal();
+    cluster.labs[0].run_idle("server", &["--net=secret"]);
+    cluster.labs[1].run_idle("client", &["--net=secret"]);
+
+    assert_eq!(cluster.labs[1].term(), 0);
+    cluster.labs[1].sh("ip address del 10.8.0.2/24 dev u0; ip route add 10.8.0.0/24 dev u0");
+    cluster.labs[1].start_with(&["--node-name=host1", "--listen=203.0.113.2:7946"]);
+    cluster.labs[1].wait_until_reaches("client", "server");
+    cluster.labs[0].wait_until_reaches("server", "client");
+
+    let health = || cluster.labs[0].ctl(&["cluster", "health"]).stdout;
+    let report = wait_until("the refusal is shown", health, |report| report.contains("cross the internet"));
+    assert_says(&report, &["moved from 10.8.0.2 to 203.0.113.2"]);
+    assert!(!report.contains("--vtep"), "{report}");
+}
+
+#[test]
 fn a_join_discards_the_own_cluster_only_if_it_succeeds() {
     let mut cluster = founded_at("10.8.0.1", 2);
     create(&cluster.labs[0], "blue", &[]).succeeded("the default network");

@@ -230,14 +230,14 @@ fn execute(daemon: &Arc<Daemon>, action: Action) {
 fn local(daemon: &Daemon, seen: &Snapshot) -> Option<Local> {
     let me = seen.shared.node(seen.node?)?;
     let own = daemon.cluster.own_address()?;
+    let vtep = super::tunnels::unrecorded_endpoint(seen, daemon).unwrap_or(me.info.vtep);
     // A NAT in front of the advertised address may translate the port too.
-    let port =
-        if me.info.vtep == own.advertised().ip() { own.advertised().port() } else { own.listen.port() };
-    let recorded = if me.info.is_behind_nat { own.listen } else { SocketAddr::new(me.info.vtep, port) };
+    let port = if vtep == own.advertised().ip() { own.advertised().port() } else { own.listen.port() };
+    let endpoint = if me.info.is_behind_nat { own.listen } else { SocketAddr::new(vtep, port) };
     Some(Local {
         cluster: daemon.cluster.id()?,
         node: me.id,
-        address: automatic_address(daemon).unwrap_or(recorded),
+        address: automatic_address(daemon).unwrap_or(endpoint),
         is_behind_nat: me.info.is_behind_nat,
         has_aes: daemon.keys.has_aes,
         underlay_mtu: daemon.settings().underlay_mtu,

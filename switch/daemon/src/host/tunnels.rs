@@ -10,6 +10,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use vswitch_proto::address::is_public;
 use vswitch_proto::api::{ProblemArea, Severity};
 use vswitch_proto::wire::encapsulation::Encapsulation;
 
@@ -93,15 +94,17 @@ impl Tunnels {
         self.wanted = me.filter(|_| has_peers || has_remotes());
 
         let automatic = encryption::automatic_address(daemon);
-        if let Some(vtep) = me {
+        let unrecorded = unrecorded_endpoint(now, daemon).map(|ip| self.local_address(ip, daemon));
+        if let Some(vtep) = unrecorded.or(me) {
             let source = automatic.map_or(vtep, |address| address.ip());
             self.mtu.follow(source, now, &daemon.cluster.alternate_addresses()).await;
         }
         *lock(&daemon.mtu_remedy) = self.mtu.remedy(&daemon.config);
 
         let own = daemon.cluster.own_address().filter(|_| now.shared.has_encrypted_network());
+        let ip = self.wanted.map(|vtep| unrecorded.unwrap_or(vtep));
         let encrypted =
-            self.wanted.zip(own).map(|(ip, own)| automatic.unwrap_or(SocketAddr::new(ip, own.listen.port())));
+            ip.zip(own).map(|(ip, own)| automatic.unwrap_or(SocketAddr::new(ip, own.listen.port())));
         if self.encrypted != encrypted || self.has_encryption_failed {
             self.has_encryption_failed =
                 !daemon.blocking(move |daemon| encryption::open_port(encrypted, daemon)).await;
@@ -210,17 +213,30 @@ impl Tunnels {
     }
 }
 
-/// Returns this node's new address if the host has lost the VXLAN address `vtep`, and vswitchd has chosen another.
+/// Returns this node's public tunnel endpoint while the cluster state has another one. The node withholds such an endpoint for as long
+/// as it would expose an unencrypted network, but encrypted networks use it at once.
+pub fn unrecorded_endpoint(seen: &Snapshot, daemon: &Daemon) -> Option<IpAddr> {
+    let recorded = &seen.shared.node(seen.node?)?.info;
+    let endpoint = daemon.config.vtep.unwrap_or(daemon.cluster.own_address()?.advertised().ip());
+    (endpoint != recorded.vtep && !recorded.is_behind_nat && is_public(endpoint)).then_some(endpoint)
+}
+
+/// Returns this node's new address if the host has lost the VXLAN address `vtep`, and vswitchd has another.
 pub fn moved_to(vtep: IpAddr, daemon: &Daemon) -> Option<IpAddr> {
-    let address = encryption::automatic_address(daemon)?.ip();
+    let automatic = encryption::automatic_address(daemon).map(|address| address.ip());
+    let address = automatic.or_else(|| unrecorded_endpoint(&daemon.snapshot(), daemon))?;
     let is_assigned = daemon.host_addresses().host.iter().any(|prefix| prefix.contains(&vtep));
     (address != vtep && !is_assigned).then_some(address)
 }
 
 fn describe_move(vtep: IpAddr, daemon: &Daemon) -> Option<String> {
     let address = moved_to(vtep, daemon)?;
+    let condition = match unrecorded_endpoint(&daemon.snapshot(), daemon) {
+        Some(_) => "that address is its tunnel endpoint",
+        None => "the leader reaches it there",
+    };
     Some(format!(
-        "this host has moved from {vtep} to {address}, and its unencrypted networks are down until the leader reaches it there"
+        "this host has moved from {vtep} to {address}, and its unencrypted networks are down until {condition}"
     ))
 }
 
