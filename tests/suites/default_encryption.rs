@@ -234,6 +234,40 @@ fn a_member_that_is_restarted_at_a_public_address_keeps_its_encrypted_networks()
 }
 
 #[test]
+fn a_restart_completes_an_interrupted_join() {
+    let mut cluster = founded_at("10.8.0.1", 2);
+    create(&cluster.labs[0], "blue", &[]).succeeded("the default network");
+    create(&cluster.labs[1], "mine", &["--subnet=10.5.0.0/24"]).succeeded("the own network");
+    let own = cluster.status(1).cluster;
+    cluster.labs[1].sh(&format!("cp -a {DATA_DIR}/cluster /tmp/own"));
+
+    // A crash before the last step of a join leaves this directory.
+    let keep_own = format!("cp -a /tmp/own {DATA_DIR}/cluster.replaced");
+    let interrupt_join = |cluster: &mut Cluster, arguments: &[&str]| {
+        join(cluster, 1, &[&["10.8.0.1", "--discard"], arguments].concat()).succeeded("the join");
+        cluster.wait_until_settled();
+        cluster.labs[1].kill9();
+        cluster.labs[1].sh(&keep_own);
+        cluster.labs[1].start();
+    };
+
+    // The flag does not outlast the crash, so the check refuses this join.
+    interrupt_join(&mut cluster, &["--advertise-addr=203.0.113.2", "--allow-unencrypted"]);
+    cluster.labs[1].wait_for_log("the interrupted join has failed");
+    assert_eq!(cluster.status(1).cluster, own);
+
+    interrupt_join(&mut cluster, &[]);
+    let is_kept = || cluster.labs[1].path(DATA_DIR).join("cluster.replaced").exists();
+    wait_until("the own cluster is deleted", is_kept, |is_kept| !is_kept);
+    assert_eq!(cluster.status(1).cluster, cluster.status(0).cluster);
+
+    cluster.labs[1].sh(&keep_own);
+    cluster.labs[1].ok_again(&["cluster", "leave"]);
+    assert_eq!(cluster.status(1).membership, Membership::Alone);
+    assert!(!is_kept());
+}
+
+#[test]
 fn a_join_discards_the_own_cluster_only_if_it_succeeds() {
     let mut cluster = founded_at("10.8.0.1", 2);
     create(&cluster.labs[0], "blue", &[]).succeeded("the default network");

@@ -38,16 +38,16 @@ pub enum PeerVxlan {
 pub type VxlanQuery = fn(ClusterHandle, NodeId) -> BoxFuture<PeerVxlan>;
 
 /// Guard that marks a join as undecided until it is dropped.
-pub(super) struct UndecidedJoin<'a>(&'a ClusterHandle);
+pub(super) struct UndecidedJoin(ClusterHandle);
 
-impl UndecidedJoin<'_> {
-    pub(super) fn begin(handle: &ClusterHandle) -> UndecidedJoin<'_> {
+impl UndecidedJoin {
+    pub(super) fn begin(handle: &ClusterHandle) -> UndecidedJoin {
         handle.0.is_join_undecided.store(true, Ordering::Relaxed);
-        UndecidedJoin(handle)
+        UndecidedJoin(handle.clone())
     }
 }
 
-impl Drop for UndecidedJoin<'_> {
+impl Drop for UndecidedJoin {
     fn drop(&mut self) {
         self.0.0.is_join_undecided.store(false, Ordering::Relaxed);
         self.0.0.revision.send_modify(|revision| *revision += 1);

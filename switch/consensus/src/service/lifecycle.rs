@@ -255,7 +255,8 @@ impl ClusterHandle {
         let _membership_lock = self.0.membership_lock.lock().await;
         let config = &self.0.config;
         if let Some(identity) = damage::load_checked(config)? {
-            return self.run_stored(identity).await;
+            self.run_stored(identity).await?;
+            return self.resume_join();
         }
 
         // Files may be left over from a failed attempt to create or join a cluster.
@@ -274,7 +275,7 @@ impl ClusterHandle {
     }
 
     /// Returns to the cluster that an unsuccessful join has [set aside](own_cluster), unless this node is a member of another one.
-    async fn restore_own_cluster(&self) -> Result<(), ClusterError> {
+    pub(super) async fn restore_own_cluster(&self) -> Result<(), ClusterError> {
         let config = &self.0.config;
         if self.node().is_some() || !own_cluster::restore(&config.dir)? {
             return Ok(());
@@ -586,7 +587,7 @@ impl ClusterHandle {
 
     /// Leaves the cluster that this node has just joined, and returns the error to report. The node may be a voter by now, so it
     /// keeps its files unless the cluster confirms the removal.
-    async fn undo_join(&self, refusal: ClusterError) -> Result<ClusterError, ClusterError> {
+    pub(super) async fn undo_join(&self, refusal: ClusterError) -> Result<ClusterError, ClusterError> {
         if let Err(error) = self.member()?.remove_itself().await {
             return Ok(ClusterError::NotUndone { refusal: refusal.to_string(), cause: error.to_string() });
         }
@@ -771,7 +772,7 @@ impl ClusterHandle {
     pub async fn leave(&self, force: bool) -> Result<(), ClusterError> {
         let _membership_lock = self.0.membership_lock.lock().await;
         let member = match self.member() {
-            Err(ClusterError::Damaged(_)) if force => return self.remove_member().await,
+            Err(ClusterError::Damaged(_)) if force => return self.remove_all_clusters().await,
             member => member?,
         };
 
@@ -779,8 +780,12 @@ impl ClusterHandle {
         if !force && !is_last && member.fenced().is_none() {
             member.remove_itself().await?;
         }
-        self.remove_member().await?;
-        self.restore_own_cluster().await
+        self.remove_all_clusters().await
+    }
+
+    async fn remove_all_clusters(&self) -> Result<(), ClusterError> {
+        own_cluster::discard(&self.0.config.dir);
+        self.remove_member().await
     }
 }
 

@@ -1,18 +1,73 @@
 //! Keeps a node's single-node cluster until the join that replaces it has succeeded.
 //!
 //! A join can fail after the node has entered the other cluster, and both clusters need the same directory. The node's own cluster
-//! therefore waits in `cluster.replaced`, and returns as soon as the node is in no cluster.
+//! therefore waits in `cluster.replaced`, and returns if the join fails. A daemon that restarts during the join completes it.
 #![forbid(unsafe_code)]
 
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use vswitch_proto::id::{ClusterId, NodeId};
 use vswitch_sys::replace::ignore_absent;
-use vswitch_sys::task::block_in_place;
+use vswitch_sys::task::{self, block_in_place};
 
+use super::ClusterHandle;
+use super::error::ClusterError;
+use super::exposure::{self, UndecidedJoin};
 use crate::identity::{IDENTITY, IdentityError};
 use crate::side_file::sync_directory;
+
+impl ClusterHandle {
+    /// Completes a join in the background, if a restart has interrupted it. The member must be running.
+    pub(super) fn resume_join(&self) -> Result<(), ClusterError> {
+        let config = &self.0.config;
+        if !kept(&config.dir).exists() {
+            return Ok(());
+        }
+
+        let member = self.member()?;
+        let cluster = member.identity().cluster;
+        let node = member.node;
+        let undecided = (!config.allows_unencrypted).then(|| UndecidedJoin::begin(self));
+        let handle = self.clone();
+        task::spawn(async move {
+            if let Err(error) = handle.complete_join(cluster, node, undecided).await {
+                tracing::error!("the interrupted join has failed: {error}");
+            }
+        });
+        Ok(())
+    }
+
+    async fn complete_join(
+        &self,
+        cluster: ClusterId,
+        node: NodeId,
+        undecided: Option<UndecidedJoin>,
+    ) -> Result<(), ClusterError> {
+        let is_member = || self.id() == Some(cluster) && self.node() == Some(node);
+        // The state may never arrive, and the node must be able to leave meanwhile.
+        let mut revisions = self.watch();
+        while is_member() && self.state().node(node).is_none() {
+            _ = revisions.changed().await;
+        }
+
+        let _membership_lock = self.0.membership_lock.lock().await;
+        if !is_member() {
+            return Ok(());
+        }
+        if undecided.is_some()
+            && let Err(refusal) = exposure::check_join(self, node).await
+        {
+            let error = self.undo_join(refusal).await?;
+            self.restore_own_cluster().await?;
+            return Err(error);
+        }
+
+        discard(&self.0.config.dir);
+        Ok(())
+    }
+}
 
 fn kept(dir: &Path) -> PathBuf {
     dir.with_extension("replaced")
