@@ -295,5 +295,7 @@ pub(super) fn is_caught_up(view: &View, node: NodeId) -> bool {
 }
 
 fn has_caught_up(peer: &PeerStatus, last: u64) -> bool {
-    peer.is_reachable && peer.is_replicating && peer.matched + LAG_MAX >= last
+    // After a broken connection, replication resumes only with the next entry, even if the peer lacks none.
+    let is_following = peer.is_replicating || peer.matched >= last;
+    peer.is_reachable && is_following && peer.matched + LAG_MAX >= last
 }
