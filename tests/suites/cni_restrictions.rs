@@ -101,3 +101,75 @@ fn any_next_hop_and_the_dns_servers_of_an_ipam_plugin_are_used() {
         assert_eq!(next_hops(&lab, &pod), [next_hop]);
     }
 }
+
+/// Returns a pod in the network `nNUMBER`, whose default routes lead to the addresses that end in `host`.
+fn routed(lab: &Lab, id: &str, number: u8, host: u8) -> Pod {
+    let routes = json!([
+        { "dst": "0.0.0.0/0", "gw": format!("10.{number}.0.{host}") },
+        { "dst": "::/0", "gw": format!("fd0{number}::{host}") },
+    ]);
+    let subnets = [format!("10.{number}.0.0/24"), format!("fd0{number}::/64")];
+    delegating(lab, id, &[&subnets[0], &subnets[1]], &routes).with("name", json!(format!("n{number}")))
+}
+
+#[test]
+fn a_later_interface_ranks_behind_the_default_routes_of_the_first() {
+    let mut lab = Lab::new();
+    let later = routed(&lab, "later", 8, 9).config;
+    let cases = [
+        (routed(&lab, "routed", 7, 9), ["10.7.0.9", "fd07::9"]),
+        (Pod::new(&lab, "plain").with("subnet6", json!("fd05::/64")), ["10.5.0.1", "fd05::1"]),
+        (on_bridge(routed(&lab, "bridged", 6, 9)), ["10.6.0.9", "fd06::9"]),
+    ];
+
+    for (pod, [ipv4, ipv6]) in cases {
+        let both = [ipv4, "10.8.0.9", ipv6, "fd08::9"];
+        let second = Pod { interface: "net1".into(), config: later.clone(), ..pod.clone() };
+        pod.does(&lab, "ADD");
+        let added = second.does(&lab, "ADD");
+        assert_eq!(next_hops(&lab, &pod), both);
+        second.with("prevResult", added).does(&lab, "CHECK");
+
+        if pod.plugin == "vswitch" {
+            lab.kill9();
+            pod.run(&lab, "ip link del eth0");
+            lab.start();
+            wait_until("the routes are back", || next_hops(&lab, &pod), |hops| *hops == both);
+        }
+
+        second.does(&lab, "DEL");
+        assert_eq!(next_hops(&lab, &pod), [ipv4, ipv6]);
+    }
+}
+
+#[test]
+fn a_pod_is_not_its_own_next_hop() {
+    let lab = Lab::new();
+    let router = routed(&lab, "router", 7, 2);
+    assert_says(&router.does(&lab, "ADD")["ips"].to_string(), &["10.7.0.2/24", "fd07::2/64"]);
+    assert_eq!(next_hops(&lab, &router), ["10.7.0.1", "fd07::1"]);
+}
+
+#[test]
+fn a_next_hop_with_any_priority_replaces_the_gateway() {
+    let lab = Lab::new();
+    for (number, priority, metric) in [(6, 600, 600), (7, 512, 511)] {
+        let name = format!("n{number}");
+        let next_hop = format!("10.{number}.0.9");
+        let pod = Pod::new(&lab, &name).with("name", json!(name)).with("subnet", json!(null));
+
+        // Debian's IPAM plugins are too old to pass a priority on.
+        let result = json!({
+            "cniVersion": "1.1.0",
+            "ips": [{ "address": format!("10.{number}.0.2/24"), "gateway": format!("10.{number}.0.1") }],
+            "routes": [{ "dst": "0.0.0.0/0", "gw": next_hop, "priority": priority }],
+        });
+        let script = format!("#!/bin/sh\ncat >/dev/null; echo '{result}'\n");
+        std::fs::write(lab.path("/tmp/script"), script).unwrap();
+        lab.sh("install /tmp/script /tmp/cni-bin/fixed");
+
+        pod.with("ipam", json!({ "type": "fixed" })).does(&lab, "ADD");
+        assert_eq!(next_hops(&lab, &pod), [next_hop]);
+        assert_says(&pod.run(&lab, "ip route show default"), &[&format!("metric {metric}")]);
+    }
+}

@@ -76,7 +76,7 @@ pub use host::{
 pub use host_link::HostPair;
 pub use ipv6::{accept_routers, enable_ipv6, ignore_routers};
 pub use link_watch::{LinkChanges, LinkState, LinkWatch};
-pub use moved::{Route, add_routes, move_link, return_link, set_routes_to};
+pub use moved::{Route, add_routes, move_link, next_default_metric, return_link, set_routes_to};
 pub use parent::{Parent, parent, set_promiscuous, vlan_name};
 pub use present::{Present, present};
 pub use readings::{LinkReading, link_readings, lost_frames};

@@ -9,8 +9,9 @@ use rtnetlink::{Handle, LinkUnspec};
 use vswitch_proto::id::MacAddr;
 
 use super::{
-    Link, NetlinkError, ROUTE_ORIGIN, destination_of, existing, gateway_of, interface_of, list_all_routes,
-    replace_route, request, unless_ipv6_off, visit,
+    FALLBACK_METRIC_OFFSET, Link, NetlinkError, ROUTE_METRIC, ROUTE_ORIGIN, destination_of, existing,
+    gateway_of, interface_of, is_default, list_all_routes, metric_of, replace_route, request,
+    unless_ipv6_off, visit,
 };
 use vswitch_sys::netns::NetNs;
 
@@ -58,6 +59,21 @@ pub struct Route {
     pub next_hop: Option<IpAddr>,
     /// Route metric, or `None` for the kernel's default.
     pub metric: Option<u32>,
+}
+
+/// Returns the metric for a further default route, which is `wanted` in a namespace without one. Otherwise, the route ranks behind all
+/// existing ones, of either IP version. The result is never a metric that identifies vswitch's own default routes.
+pub fn next_default_metric(ns: &NetNs, wanted: u32) -> Result<u32, NetlinkError> {
+    visit(ns, async |handle| {
+        let found = list_all_routes(&handle).await?;
+        let defaults = found.iter().filter(|route| is_default(route));
+        let fallback = ROUTE_METRIC + FALLBACK_METRIC_OFFSET;
+        Ok(match defaults.map(|route| metric_of(route).unwrap_or(0)).max() {
+            Some(last) => last.max(fallback).saturating_add(wanted.max(1)),
+            None if [ROUTE_METRIC, fallback].contains(&wanted) => wanted - 1,
+            None => wanted,
+        })
+    })
 }
 
 /// Adds routes through an interface. IPv6 routes are skipped if IPv6 is disabled.

@@ -22,7 +22,7 @@ use crate::input;
 /// Number of the main routing table.
 const MAIN_TABLE: u32 = 254;
 
-/// Metric of a default route with its own next hop. It is just below that of vswitch's default routes, so that it replaces them.
+/// Metric of a default route with its own next hop and no priority. vswitchd raises it if the container already has a default route.
 const ROUTE_METRIC: u32 = 511;
 
 /// The result returned by an IPAM plugin.
@@ -44,6 +44,10 @@ impl Allocated {
             let Some(gateway) = route.gw.filter(|gw| route.dst.contains(gw) && !own.contains(gw)) else {
                 continue;
             };
+            // A router gets the same routes as the containers behind it.
+            if self.ips.iter().any(|ip| ip.address.addr() == gateway) {
+                continue;
+            }
             let Some(ip) = self.ips.iter().find(|ip| route.dst.contains(&ip.address)) else { continue };
 
             // The kernel accepts a next hop outside the subnet only with a route that puts it on the link.

@@ -10,13 +10,16 @@ use super::lifecycle::{clean_up, purge, start_command};
 use crate::control::change::{Change, Turn, in_turn};
 use crate::control::commit::{commit, record};
 use crate::control::order::Subject;
-use crate::endpoints::connect::{attachments, here_first, keep_routes, note_networks, take_routes};
+use crate::endpoints::connect::{
+    attachments, here_first, keep_routes, note_networks, take_routes, unreadable_routes,
+};
 use crate::endpoints::ports::{
     check_not_on_lan, discarded, publish_in_cluster, publish_while_run, reserve_for,
 };
+use crate::host::interface::routes::{is_from_cni, rank_last};
 use crate::host::namespaces::adoption::{self, Adoptable};
 use crate::host::ports::Publisher;
-use crate::shared::{random_bytes, random_request_id, rejected};
+use crate::shared::{blocking, random_bytes, random_request_id, rejected};
 use vswitch_state::Rejected;
 use vswitch_sys::netns::NetNs;
 
@@ -58,11 +61,23 @@ pub async fn adopt(mut change: Change<'_>, request: api::Adopt) -> Result<Create
         runtime,
         publish: publish.clone(),
     });
+    let (namespace, routes) =
+        if is_from_cni(&kind) { rank_routes(namespace, routes).await? } else { (namespace, routes) };
     let adoption =
         Adoption { id: container, name, kind, namespace: Some(namespace), attachments, routes, publish };
 
     let subject = Some(Subject::Container(container));
     in_turn(change, subject, move |turn| async move { add(&turn, adoption).await }).await
+}
+
+/// Keeps the default routes of a CNI container's interfaces from displacing those that other plugins have added.
+async fn rank_routes(namespace: NetNs, routes: Vec<Vec<Route>>) -> Result<(NetNs, Vec<Vec<Route>>), Error> {
+    let ranking = blocking(move || {
+        let ranked: Result<Vec<_>, _> =
+            routes.into_iter().map(|routes| rank_last(&namespace, routes)).collect();
+        ranked.map(|routes| (namespace, routes))
+    });
+    ranking.await.map_err(unreadable_routes)
 }
 
 /// Adds an adopted container or a virtual machine. It is marked as running immediately, since there is no process to start.

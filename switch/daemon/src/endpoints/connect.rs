@@ -6,6 +6,7 @@
 //!
 //! The host itself is connected in `containers/host_endpoint.rs`, but is disconnected by this module, like a container.
 
+use std::fmt::Display;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
@@ -74,6 +75,7 @@ pub async fn connect(
     let container = found.id;
     in_turn(change, Some(Subject::Container(container)), move |turn| async move {
         let interface = attachment.interface.clone();
+        let routes = rank_routes(&turn.control, &container, routes).await?;
         keep_routes(&turn.control, container, interface.as_ref(), routes).await?;
         let attached = attach(&turn, container, attachment).await;
         if attached.is_err() {
@@ -251,6 +253,22 @@ fn random_mac() -> MacAddr {
     let [first, rest @ ..]: [u8; 6] = random_bytes();
     let [b, c, d, e, f] = rest;
     MacAddr([first & 0xfc | 0x02, b, c, d, e, f])
+}
+
+/// Keeps the default routes of a CNI container's new interface from displacing those of its other interfaces.
+async fn rank_routes(control: &Control, id: &ContainerId, routes: Vec<Route>) -> Result<Vec<Route>, Error> {
+    let state = control.state();
+    let Some(container) = state.container(id) else { return Ok(routes) };
+    if routes.is_empty() || !routes::is_from_cni(&container.kind) {
+        return Ok(routes);
+    }
+
+    let ranked = control.host.namespaces.of(container).with(move |ns| routes::rank_last(ns, routes)).await;
+    ranked.map_err(unreadable_routes)?.map_err(unreadable_routes)
+}
+
+pub fn unreadable_routes(failure: impl Display) -> Error {
+    error(ErrorKind::Failed, format!("cannot read the routes of a container: {failure}"))
 }
 
 /// Saves the routes for an interface that is about to be created. Does nothing if the interface already exists.

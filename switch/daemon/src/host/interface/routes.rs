@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use vswitch_netlink::{self as netlink, Link, NetlinkError};
 use vswitch_proto::api::Route;
+use vswitch_proto::command::ContainerKind;
 use vswitch_proto::command::options::IPV6_MTU_MIN;
 use vswitch_proto::id::ContainerId;
 use vswitch_state::plan::{Attach, DefaultRoute};
@@ -20,6 +21,22 @@ use vswitch_sys::replace;
 
 use super::identity::{self, Mark, Wanted};
 use crate::shared::Daemon;
+
+/// Label that the CNI plugin gives to its containers, including those of Podman's CNI backend.
+const CNI_LABEL: &str = "cni.container";
+
+pub fn is_from_cni(kind: &ContainerKind) -> bool {
+    matches!(kind, ContainerKind::Adopted(spec) if spec.labels.contains_key(CNI_LABEL))
+}
+
+/// Ranks the default routes that CNI requests for a new interface behind those that the container already has. The metrics are saved
+/// with the routes, so the order does not depend on which interface is recreated first.
+pub fn rank_last(ns: &NetNs, mut routes: Vec<Route>) -> std::result::Result<Vec<Route>, NetlinkError> {
+    for route in routes.iter_mut().filter(|route| route.destination.prefix_len() == 0) {
+        route.metric = Some(netlink::next_default_metric(ns, route.metric.unwrap_or(0))?);
+    }
+    Ok(routes)
+}
 
 /// Replaces the default routes of a container with these `interfaces`, and records the routes in the interfaces' marks.
 pub fn set_defaults(
@@ -69,10 +86,12 @@ pub fn unless_replaced(
     interface: &str,
     gateways: &[IpAddr],
 ) -> Vec<IpAddr> {
+    // With CNI, the metric only ranks a route among those of other interfaces.
+    let is_cni = daemon.state().container(container).is_some_and(|found| is_from_cni(&found.kind));
     let mut requested = kept(&daemon.container_dir(container), interface);
     requested.retain(|route| {
         route.destination.prefix_len() == 0
-            && route.metric.is_none_or(|metric| metric < netlink::ROUTE_METRIC)
+            && (is_cni || route.metric.is_none_or(|metric| metric < netlink::ROUTE_METRIC))
     });
 
     let mut gateways = gateways.to_vec();
