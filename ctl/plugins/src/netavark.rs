@@ -235,7 +235,7 @@ fn explain_lost_options(wanted: &NetworkCreate) -> String {
     format!(
         "Podman does not pass a Compose file's driver_opts on, so create the network first: run `vswitchctl network create -d overlay \
          -o encrypted {}`, with a further -o for each of the driver_opts except {NETWORK_OPTION}, or without -d overlay -o encrypted for a \
-         network on this host only",
+         network on this host only; the network's name: in the file must equal its {NETWORK_OPTION}, if it has one",
         flags.join(" ")
     )
 }

@@ -28,7 +28,7 @@ fn the_readmes_compose_file_is_refused_until_its_network_exists() {
 
     let refused = compose(&podman, "create");
     assert_ne!(refused.code, 0, "{refused:?}");
-    assert_says(&refused.stderr, &["driver_opts"]);
+    assert_says(&refused.stderr, &["driver_opts", "name: in the file must equal its vswitch.network"]);
     assert_ne!(podman.ctl(&["network", "inspect", "blue"]).code, 0);
 
     // The file cannot repeat a permission, so it need not.
