@@ -23,7 +23,7 @@ mod ruleset;
 #[cfg(test)]
 mod tests;
 
-pub use routing::{describe_routes, rule_diverting};
+pub use routing::{Diversion, describe_routes, rule_diverting};
 
 /// Reads the firewall and routing configuration of the calling thread's network namespace. The firewall is expensive to read, so
 /// its assessment is cached.

@@ -4,7 +4,7 @@ use std::fs;
 use std::net::SocketAddr;
 
 use vswitch_consensus::side_file::list;
-use vswitch_tests::ctl::assert_says;
+use vswitch_tests::ctl::{assert_says, remedy};
 use vswitch_tests::lab::DATA_DIR;
 use vswitch_tests::outside::{SERVER, address};
 use vswitch_tests::wait::wait_until;
@@ -114,6 +114,52 @@ fn a_project_that_has_run_starts_despite_a_later_ban() {
         assert_connects(&server.outside.netns(), port(8000));
         assert_says(&server.doctor(), &[BYPASSED, "port 8000/tcp"]);
     }
+}
+
+#[test]
+fn a_network_that_an_older_version_has_accepted_counts_as_the_first() {
+    let mut server = Server::without_networks("{}");
+    let file = server.docker.path(DATA_DIR).join(list::DOCKER_HOST.name);
+    let before = fs::read(&file).unwrap();
+    compose(&server, "up -d");
+    server.docker.sh(BAN);
+
+    // An older version leaves the file as it is.
+    server.docker.kill9();
+    fs::write(&file, before).unwrap();
+    server.docker.start();
+
+    compose(&server, "down");
+    compose(&server, "up -d");
+    assert_connects(&server.outside.netns(), port(8000));
+}
+
+#[test]
+fn an_earlier_rule_can_exempt_a_subnet() {
+    let server = Server::without_networks("{}");
+    let docker = &server.docker;
+    docker.sh("ip rule add from 10.0.0.0/8 lookup 100 priority 100; ip -6 rule add from fd00::/8 lookup 100 priority 100");
+
+    // None of these rules sends all packets of just this subnet to the main table first.
+    for rule in [
+        "from 10.4.0.0/24 lookup main priority 101",
+        "from 10.4.0.0/25 lookup main priority 50",
+        "from 10.4.0.0/24 lookup main suppress_prefixlength 0 priority 51",
+        "from 10.4.0.0/24 to 192.0.2.0/24 lookup main priority 52",
+        "from 10.4.0.0/24 fwmark 7 lookup main priority 53",
+        "not from 10.4.0.0/24 lookup main priority 54",
+        "from all lookup main priority 55",
+    ] {
+        docker.sh(&format!("ip rule add {rule}"));
+    }
+
+    let command = create("--subnet=10.4.0.0/24 --ipv6 --subnet=fd04::/64 direct");
+    for exemption in ["ip rule add from 10.4.0.0/24", "ip -6 rule add from fd04::/64"] {
+        let refusal = docker.refuses(&command);
+        assert_eq!(remedy(&refusal), format!("{exemption} lookup main priority 99"));
+        docker.sh(remedy(&refusal));
+    }
+    docker.does(&command);
 }
 
 #[test]

@@ -11,7 +11,7 @@ use std::sync::Mutex;
 use serde::{Deserialize, Serialize};
 use vswitch_consensus::side_file::{Codec, FileError, SideFile, list};
 use vswitch_proto::id::NetworkId;
-use vswitch_state::State;
+use vswitch_state::{Shared, State, Uplink};
 use vswitch_sys::lock;
 
 const FILE: SideFile<Facts> = SideFile { entry: list::DOCKER_HOST, codec: Codec::JSON };
@@ -36,20 +36,23 @@ struct Stored {
 }
 
 impl DockerHost {
-    /// Reads the file in a data directory, or creates it. `is_member` is whether the node belongs to a cluster.
+    /// Reads the file in a data directory, or creates it. `cluster` is the state of the node's cluster, if it belongs to one.
     ///
     /// A used data directory without the file comes from an older version, and counts as having passed the firewall check. Its Docker
     /// networks cannot decide that, because `docker compose down` may have removed them before the upgrade.
-    pub fn load(data_dir: &Path, state: &State, is_member: bool) -> DockerHost {
+    pub fn load(data_dir: &Path, state: &State, cluster: Option<&Shared>) -> DockerHost {
         let found = FILE.load_hint(data_dir);
         let is_saved = found.is_some();
-        let is_used = is_member || state.has_had_interfaces() || state.docker_networks().next().is_some();
+        let is_used =
+            cluster.is_some() || state.has_had_interfaces() || state.docker_networks().next().is_some();
         let mut facts =
             found.unwrap_or(Facts { has_passed_firewall_check: is_used, port_addresses: BTreeMap::new() });
         facts.port_addresses.retain(|network, _| state.docker_network(network).is_some());
 
         let host = DockerHost { data_dir: data_dir.into(), stored: Mutex::new(Stored { facts, is_saved }) };
-        host.update_or_warn(|_| {});
+
+        // After a downgrade, an older version may have accepted a network without updating the file.
+        host.update_or_warn(|facts| facts.has_passed_firewall_check |= has_replaced_bridge(state, cluster));
         host
     }
 
@@ -67,15 +70,19 @@ impl DockerHost {
     }
 
     /// Stores the [`port_address`](DockerHost::port_address) of a network that is about to be created.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be written.
-    pub fn set_port_address(&self, network: NetworkId, address: IpAddr) -> Result<(), FileError> {
-        self.update(|facts| _ = facts.port_addresses.insert(network, address))
+    pub fn set_port_address(&self, network: NetworkId, address: IpAddr) {
+        self.update_or_warn(|facts| _ = facts.port_addresses.insert(network, address));
     }
 
     pub fn forget_network(&self, network: &NetworkId) {
         self.update_or_warn(|facts| _ = facts.port_addresses.remove(network));
+    }
+
+    /// Writes the file if it is out of date, because an earlier attempt has failed. That failure has already been logged.
+    pub fn retry_save(&self) {
+        if let Err(error) = self.update(|_| {}) {
+            tracing::debug!("{error}; will retry");
+        }
     }
 
     /// Changes the facts, and writes the file if it is out of date. After a failure, the next call writes it.
@@ -99,6 +106,14 @@ impl DockerHost {
     }
 }
 
+/// Returns whether the host has a Docker network whose traffic passes through the gateway to the host.
+fn has_replaced_bridge(state: &State, cluster: Option<&Shared>) -> bool {
+    state.docker_networks().filter(|docker| !docker.internal).any(|docker| {
+        let network = state.network(&docker.network).or_else(|| cluster?.network(&docker.network));
+        network.is_none_or(|network| network.uplink() == Uplink::Gateway && network.kind.has_addresses())
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use std::fs;
@@ -109,20 +124,21 @@ mod tests {
     fn the_stored_format_is_read_and_written() {
         let golden = include_str!("../../../../tests/golden/docker-host.json");
         let dir = tempfile::tempdir().unwrap();
-        let host = DockerHost::load(dir.path(), &State::new(), false);
+        let host = DockerHost::load(dir.path(), &State::new(), None);
         host.pass_firewall_check();
-        host.set_port_address(NetworkId([7; 32]), [127, 0, 0, 1].into()).unwrap();
+        host.set_port_address(NetworkId([7; 32]), [127, 0, 0, 1].into());
         assert_eq!(fs::read_to_string(dir.path().join(FILE)).unwrap(), golden);
 
-        let next = DockerHost::load(dir.path(), &State::new(), false);
+        let next = DockerHost::load(dir.path(), &State::new(), None);
         assert!(next.has_passed_firewall_check());
         assert_eq!(next.port_address(&NetworkId([7; 32])), None, "the state has no such network");
     }
 
     #[test]
     fn only_an_upgrade_passes_the_firewall_check_unasked() {
-        let has_passed = |dir: &Path, is_member| {
-            DockerHost::load(dir, &State::new(), is_member).has_passed_firewall_check()
+        let shared = Shared::default();
+        let has_passed = |dir: &Path, is_member: bool| {
+            DockerHost::load(dir, &State::new(), is_member.then_some(&shared)).has_passed_firewall_check()
         };
 
         let new = tempfile::tempdir().unwrap();

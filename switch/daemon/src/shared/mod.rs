@@ -145,6 +145,7 @@ impl Daemon {
         let dhcp_leases = DhcpLeases::load(&config.data_dir);
         let stored_leases = lease_file::load(&config.data_dir);
         let lost_nodes = silent_nodes::load(&config.data_dir);
+        let shared = cluster.node().map(|_| cluster.state());
         let lans = LanFacts { leases: dhcp_leases.all(), ..LanFacts::default() };
 
         Daemon {
@@ -152,7 +153,7 @@ impl Daemon {
             dead_taps: DeadTaps::default(),
             overlay_subnets: OverlaySubnets::load(&config.data_dir),
             blocked_ports: BlockedPorts::load(&config.data_dir),
-            docker_host: DockerHost::load(&config.data_dir, &state, cluster.node().is_some()),
+            docker_host: DockerHost::load(&config.data_dir, &state, shared.as_deref()),
             saved_udp_clients: SavedClients::load(&config.data_dir),
             impairment_files: ImpairmentFiles::new(&config.data_dir),
             disk: Disk::new(&config.data_dir, Arc::clone(cluster.problems())),

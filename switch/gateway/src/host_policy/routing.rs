@@ -21,7 +21,10 @@ const GET_RULE: u16 = 34;
 const DESTINATION: u16 = 1;
 const SOURCE: u16 = 2;
 const PRIORITY: u16 = 6;
+const SUPPRESSED_LENGTH: u16 = 14;
 const TABLE: u16 = 15;
+const PADDING: u16 = 18;
+const ORIGIN: u16 = 21;
 const SOURCE_PORTS: u16 = 23;
 const DESTINATION_PORTS: u16 = 24;
 
@@ -32,6 +35,9 @@ const ALLOWED: [u16; 19] = [1, 2, 3, 4, 6, 10, 11, 13, 14, 15, 16, 18, 19, 21, 2
 
 /// Flag of a rule that applies to the packets that it does not match (`FIB_RULE_INVERT`).
 const INVERTED: u32 = 2;
+
+/// Action of a rule that selects a table (`FR_ACT_TO_TBL`).
+const LOOKUP: u8 = 1;
 
 /// Action of a rule that does nothing (`FR_ACT_NOP`).
 const NO_ACTION: u8 = 3;
@@ -44,11 +50,22 @@ const BUILT_IN_TABLES: [u32; 3] = [253, MAIN_TABLE, 255];
 pub(super) struct Rule {
     /// Name for messages, for example `ip -6 rule 100`.
     name: String,
+    priority: u32,
     table: u32,
     pub(super) matches_ports: bool,
     is_allowed: bool,
     /// The source prefix whose packets the rule keeps from the main table, unless the rule applies to all sources.
     diverted: Option<IpNet>,
+    /// The source prefix whose packets the rule sends to the main table without a further condition.
+    exempted: Option<IpNet>,
+}
+
+/// A rule that would divert a subnet's packets if the host forwarded them.
+pub struct Diversion {
+    /// Description of the rule, such as `ip rule 100 (from 10.0.0.0/8)`.
+    pub rule: String,
+    /// The command that exempts the subnet from the rule.
+    pub exemption: String,
 }
 
 impl Rule {
@@ -60,18 +77,27 @@ impl Rule {
         let table = number(TABLE).unwrap_or(0);
 
         let is_inverted = u32::from_ne_bytes(*header.last_chunk()?) & INVERTED != 0;
-        let mut diverted = None;
-        if !is_inverted && header[7] != NO_ACTION && table != MAIN_TABLE {
-            let source = attribute(rest, SOURCE).and_then(address);
-            diverted = source.and_then(|source| IpNet::new(source, header[2]).ok());
-        }
+        let source = attribute(rest, SOURCE).and_then(address);
+        let source = source.and_then(|source| IpNet::new(source, header[2]).ok());
+        let diverts = !is_inverted && header[7] != NO_ACTION && table != MAIN_TABLE;
 
+        // The kernel reports a rule without `suppress_prefixlength` with the length -1.
+        let is_neutral = |(kind, _): (u16, &[u8])| match kind {
+            SUPPRESSED_LENGTH => number(kind) == Some(u32::MAX),
+            _ => matches!(kind, SOURCE | PRIORITY | TABLE | PADDING | ORIGIN),
+        };
+        let is_unconditional = !is_inverted && tos == 0 && attributes(rest).all(is_neutral);
+        let exempts = is_unconditional && header[7] == LOOKUP && table == MAIN_TABLE;
+
+        let priority = number(PRIORITY).unwrap_or(0);
         Some(Rule {
-            name: format!("ip {}rule {}", if is_ipv6 { "-6 " } else { "" }, number(PRIORITY).unwrap_or(0)),
+            name: format!("{} {priority}", rule_command(is_ipv6)),
+            priority,
             table,
             matches_ports: attributes(rest).any(|(kind, _)| matches!(kind, SOURCE_PORTS | DESTINATION_PORTS)),
             is_allowed: tos == 0 && attributes(rest).all(|(kind, _)| ALLOWED.contains(&kind)),
-            diverted,
+            diverted: if diverts { source } else { None },
+            exempted: if exempts { source } else { None },
         })
     }
 
@@ -82,17 +108,28 @@ impl Rule {
     }
 }
 
+fn rule_command(is_ipv6: bool) -> &'static str {
+    if is_ipv6 { "ip -6 rule" } else { "ip rule" }
+}
+
 /// Lists the rules of one IP version.
 pub(super) fn rules(is_ipv6: bool) -> io::Result<Vec<Rule>> {
     Ok(list(GET_RULE, is_ipv6)?.iter().filter_map(|message| Rule::parse(message, is_ipv6)).collect())
 }
 
-/// Describes the first rule that would divert packets from `subnet` if the host forwarded them, such as `ip rule 100 (from 10.0.0.0/8)`.
-pub fn rule_diverting(subnet: IpNet) -> Option<String> {
-    let rules = rules(subnet.addr().is_ipv6()).ok()?;
-    rules.iter().find_map(|rule| {
+/// Returns the first rule that would divert packets from `subnet`, unless an earlier rule sends all of them to the main table.
+pub fn rule_diverting(subnet: IpNet) -> Option<Diversion> {
+    let is_ipv6 = subnet.addr().is_ipv6();
+    let rules = rules(is_ipv6).ok()?;
+    let exempts = |rule: &Rule| rule.exempted.is_some_and(|source| source.contains(&subnet));
+
+    rules.iter().take_while(|rule| !exempts(rule)).find_map(|rule| {
         let source = rule.diverted.filter(|source| overlap(*source, subnet))?;
-        Some(format!("{} (from {source})", rule.name))
+        let priority = rule.priority.saturating_sub(1);
+        Some(Diversion {
+            rule: format!("{} (from {source})", rule.name),
+            exemption: format!("{} add from {subnet} lookup main priority {priority}", rule_command(is_ipv6)),
+        })
     })
 }
 

@@ -3,7 +3,7 @@
 //! The host forwards a bridge's traffic, but sends and receives that of a vswitch network as its own.
 
 use ipnet::IpNet;
-use vswitch_gateway::host_policy::rule_diverting;
+use vswitch_gateway::host_policy::{Diversion, rule_diverting};
 use vswitch_proto::api::Error;
 use vswitch_proto::command::NetworkKind;
 use vswitch_proto::command::options::{OptionValues, PARENT_OPTION};
@@ -60,9 +60,9 @@ pub async fn check(docker: &Docker, request: &CreateNetwork, shared: Option<&Net
 }
 
 fn check_routing(subnet: IpNet) -> Result<(), Error> {
-    let Some(rule) = rule_diverting(subnet) else { return Ok(()) };
+    let Some(Diversion { rule, exemption }) = rule_diverting(subnet) else { return Ok(()) };
     Err(conflict(format!(
         "{rule} would not apply to the subnet {subnet}, because containers in a vswitch network connect from the host's own address: \
-         {KEEP_BRIDGE}, or choose another subnet if the rule is not meant for these containers"
+         {KEEP_BRIDGE}; if the rule is not meant for these containers, choose another subnet, or run `{exemption}`"
     )))
 }

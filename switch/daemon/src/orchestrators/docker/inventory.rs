@@ -62,6 +62,8 @@ pub async fn keep(docker: Docker) {
     let mut is_away = false;
     let following = async {
         while hints.changed().await.is_ok() {
+            docker.control.daemon.docker_host.retry_save();
+
             let signal = *hints.borrow_and_update();
             let followed = match signal {
                 Signal::Changed => follow(&docker, &engine, &mut known, grace).await,

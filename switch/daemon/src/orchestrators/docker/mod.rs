@@ -82,9 +82,10 @@ impl Docker {
         }
     }
 
-    /// Saves the addresses that container names have had, for the next daemon. Blocks.
+    /// Saves the addresses that container names have had, and any unsaved default address of ports, for the next daemon. Blocks.
     pub fn save_addresses(&self) {
         saved_addresses::save(&self.control.daemon.config.data_dir, &lock(&self.stops));
+        self.control.daemon.docker_host.retry_save();
     }
 
     /// Returns a copy of this handle for one connection to the plugin socket. The semaphore `permits` limits how many changes the

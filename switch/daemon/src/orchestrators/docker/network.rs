@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use tokio::time::Instant;
-use vswitch_proto::api::{Error, ErrorKind};
+use vswitch_proto::api::Error;
 use vswitch_proto::command::options::permissions::check_none_omitted;
 use vswitch_proto::command::options::{NetworkOption, is_reserved};
 use vswitch_proto::command::{
@@ -24,7 +24,7 @@ use crate::control::change::{Change, in_turn};
 use crate::control::commit::commit;
 use crate::control::order::Subject;
 use crate::networks::reclaim::remove_with_endpoints;
-use crate::shared::{blocking, error};
+use crate::shared::blocking;
 use vswitch_state::egress::{check_prefix_options, normalize_options};
 use vswitch_state::plan::Settings;
 use vswitch_state::{Network, Snapshot};
@@ -65,8 +65,7 @@ pub async fn create(
 
     let caller = docker.caller;
     if let Some(address) = blocking(move || engine_config::port_address(caller)).await {
-        let stored = daemon.docker_host.set_port_address(network, address);
-        stored.map_err(|failure| error(ErrorKind::Failed, failure.to_string()))?;
+        daemon.docker_host.set_port_address(network, address);
     }
 
     let done = add(docker, request, kind, bound, until).await;
