@@ -124,7 +124,8 @@ fn a_later_interface_ranks_behind_the_default_routes_of_the_first() {
 
     for (pod, [ipv4, ipv6]) in cases {
         let both = [ipv4, "10.8.0.9", ipv6, "fd08::9"];
-        let second = Pod { interface: "net1".into(), config: later.clone(), ..pod.clone() };
+        let second =
+            Pod { plugin: "vswitch".into(), interface: "net1".into(), config: later.clone(), ..pod.clone() };
         pod.does(&lab, "ADD");
         let added = second.does(&lab, "ADD");
         assert_eq!(next_hops(&lab, &pod), both);
