@@ -175,7 +175,7 @@ test-cloud: ## boot Debian with cloud-init and log in with SSH (needs root; 7 mi
 	$(CARGO) test --locked --offline --workspace --tests vm_run:: -- --ignored
 
 test-upgrade: ## upgrade a cluster under traffic from the programs of the commit FROM (needs root; 5 minutes, plus both builds)
-	@packaging/setup test
+	@packaging/setup test newer
 	$(CARGO) build --locked --workspace --bins --tests
 	@programs=$(or $(abspath $(FROM_PROGRAMS)),$$(CARGO="$(CARGO)" tests/previous "$(FROM)")) && TEST_PREVIOUS_PROGRAMS=$$programs \
 	  $(CARGO) test --locked --offline --workspace --tests $(or $(FILTER),previous_version::) -- --ignored --nocapture

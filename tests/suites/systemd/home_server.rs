@@ -167,6 +167,12 @@ fn allow_and_reboot(machine: &mut Systemd) {
     machine.sh(&command);
     assert_serves(machine, "host");
 
+    assert!(fetch(machine, "unpublished").contains("502"));
+    let line = advice(machine, "may not reach 172.30.0.2, which is on a Docker bridge");
+    assert_eq!(line, r#"egress-allow = ["172.30.0.0/24"]"#);
+    machine.sh(&format!("echo '{line}' >>/etc/vswitch/vswitchd.toml; systemctl restart vswitchd"));
+    assert_serves(machine, "unpublished");
+
     let containers = "docker ps --quiet --filter name=site- | sort";
     let before = machine.sh(containers);
     machine.power_off();
@@ -174,6 +180,7 @@ fn allow_and_reboot(machine: &mut Systemd) {
     assert_ne!(machine.sh(containers), before, "the unit has recreated the project");
     assert_up(machine);
     assert_serves(machine, "host");
+    assert_serves(machine, "unpublished");
 }
 
 #[test]
