@@ -52,6 +52,7 @@ pub fn everything(world: &World) {
     eventually("interfaces are unchanged", || interfaces::are_unchanged(world));
     interfaces::addresses_are_unique(world);
     interfaces::fabrics_are_refused(world);
+    traffic::host_is_reached(world);
 
     let servers = start_servers(world);
     let outside = Server::start(&netns(&world.outsider), OUTSIDER);

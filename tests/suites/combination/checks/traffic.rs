@@ -6,7 +6,7 @@ use anyhow::{Context, ensure};
 use vswitch_tests::wait::{eventually, wait_until};
 
 use super::{Servers, wiretap};
-use crate::combination::hosts::{OUTSIDER, lan_address};
+use crate::combination::hosts::{HOSTS, OUTSIDER, lan_address};
 use crate::combination::model::{
     Container, ContainerId, ContainerKind, Endpoint, Link, Model, NetworkId, Reach,
 };
@@ -57,6 +57,24 @@ pub fn right_pairs_reach_each_other(world: &World, only: Option<NetworkId>) {
 fn has_way_out(model: &Model, container: &Container) -> bool {
     container.kind == ContainerKind::Host
         || model.networks_of(container).any(|network| network.has_nat() || network.is_lan())
+}
+
+/// Checks that the containers whose only way out is a gateway reach a service of their host.
+pub fn host_is_reached(world: &World) {
+    let model = &world.model;
+    let _servers = HOSTS.map(|host| Server::start(&world.lab(host).path("/proc/1/ns/net"), host));
+    for (id, container) in model.running() {
+        let is_on_lan = model.networks_of(container).any(|network| network.is_lan());
+        if has_way_out(model, container) && !is_on_lan && container.links.iter().all(Link::can_send) {
+            let what = format!("{} reaches its host", label(model, id));
+            let server = (lan_address(container.host, false), SERVER_PORT).into();
+            assert_eq!(
+                eventually(&what, || echo_tcp(&world.netns(id), server, "host")),
+                container.host,
+                "{what}"
+            );
+        }
+    }
 }
 
 pub fn outsider_is_reached(world: &World) {
