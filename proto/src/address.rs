@@ -28,6 +28,14 @@ const METADATA_IPV6: [Ipv6Addr; 5] = [
     Ipv6Addr::new(0xfd00, 0x100, 0, 0, 0, 0, 0x100, 0x200),
 ];
 
+/// The IPv4 addresses of the links through which containers reach their host. They are an unassigned part of the IETF's block for
+/// protocols (RFC 6890 section 2.2.2).
+pub const HOST_LINKS_IPV4: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(192, 0, 0, 64), 26);
+
+/// The IPv6 addresses of those links.
+pub const HOST_LINKS_IPV6: Ipv6Net =
+    Ipv6Net::new_assert(Ipv6Addr::new(0xfd76, 0x7377, 0x6974, 0, 0, 0, 0, 0), 122);
+
 /// Parses an IP address. Like the kernel and Docker, it treats `::ffff:192.0.2.1` as 192.0.2.1.
 ///
 /// # Errors
@@ -42,6 +50,14 @@ pub fn is_metadata(address: IpAddr) -> bool {
         IpAddr::V4(ip) => ip.is_link_local() || METADATA_IPV4.contains(&ip),
         // AWS uses a whole prefix.
         IpAddr::V6(ip) => matches!(ip.segments(), [0xfd00, 0xec2, ..]) || METADATA_IPV6.contains(&ip),
+    }
+}
+
+/// Returns whether an address is reserved for the link between any daemon's containers and their host.
+pub fn is_host_link(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(ip) => HOST_LINKS_IPV4.contains(&ip),
+        IpAddr::V6(ip) => HOST_LINKS_IPV6.contains(&ip),
     }
 }
 
@@ -118,7 +134,7 @@ pub fn is_vtep(ip: &IpAddr) -> bool {
 
 /// Returns whether packets for `ip` may cross the internet.
 ///
-/// Private addresses are those of RFC 1918, RFC 6598 and RFC 4193, link-local and loopback addresses, and the
+/// Private addresses are those of RFC 1918, RFC 6598 and RFC 4193, link-local and loopback addresses, those of host links, and the
 /// [placeholders](crate::command::NodeInfo::behind_nat) of nodes.
 pub fn is_public(ip: IpAddr) -> bool {
     let is_private = match ip.to_canonical() {
@@ -132,7 +148,7 @@ pub fn is_public(ip: IpAddr) -> bool {
             ip.is_unique_local() || ip.is_unicast_link_local() || ip.is_loopback() || is_placeholder
         }
     };
-    !is_private
+    !is_private && !is_host_link(ip.to_canonical())
 }
 
 /// A prefix in CIDR notation, as a user wrote it.
@@ -314,7 +330,7 @@ mod tests {
     #[test]
     fn only_addresses_outside_the_private_ranges_are_public() {
         let private = "10.0.0.1 172.16.0.1 172.31.255.255 192.168.0.1 100.64.0.1 100.127.255.255 169.254.0.1 127.0.0.2 \
-                       240.0.0.7 fc00::1 fd08::1 fe80::1 ::1 100::7 ::ffff:10.0.0.1";
+                       192.0.0.65 240.0.0.7 fc00::1 fd08::1 fe80::1 ::1 100::7 ::ffff:10.0.0.1";
         for ip in private.split(' ') {
             assert!(!is_public(ip.parse().unwrap()), "{ip}");
         }

@@ -21,7 +21,10 @@ use vswitch_tests::{Host, Lab};
 use crate::gateway::site::{GATEWAY, Site, connect, exchange, patient, receive_all};
 
 /// The addresses from which the host's services see the containers of the first daemon.
-const SOURCES: [&str; 2] = ["169.254.255.2", "fd76:7377:6974::2"];
+const SOURCES: [&str; 2] = ["192.0.0.66", "fd76:7377:6974::2"];
+
+/// Part of the message of a daemon that cannot create its link.
+const BYPASS: &str = "containers bypass the host's firewall";
 
 /// Time to wait for a reply that must not come.
 const SILENCE: Duration = Duration::from_millis(500);
@@ -284,7 +287,7 @@ fn a_host_without_addresses_is_protected_and_takes_none_from_the_link() {
         "create",
         "--subnet=10.3.0.0/24",
         "-o",
-        "vswitch.egress.allow=10.3.0.1,169.254.255.0/24",
+        "vswitch.egress.allow=10.3.0.1,192.0.0.64/26",
         "net",
     ]);
     lab.run_idle("c", &["--net=net"]);
@@ -295,10 +298,88 @@ fn a_host_without_addresses_is_protected_and_takes_none_from_the_link() {
     Service::start(&host, 5432).assert_blocked(&lab.netns("c"), ip(GATEWAY[0]));
 
     // Not even an allow list makes the link's own addresses reachable.
-    open.assert_blocked(&lab.netns("c"), ip("169.254.255.1"));
+    open.assert_blocked(&lab.netns("c"), ip("192.0.0.65"));
+    assert!(lab.dropped("egress_reserved") > 0);
     assert_eq!(lab.sh("ip -o address show scope global; ip -o -6 address show dev vsw-host; ip route"), "");
+    assert_ne!(lab.ctl(&["cluster", "init", "--advertise-addr=192.0.0.65"]).code, 0);
+
+    // The same holds if another program has restored the address with global scope.
+    lab.pause();
+    lab.sh("ip address flush dev vsw-host; ip address add 192.0.0.65/30 dev vsw-host noprefixroute");
+    lab.resume();
     lab.ctl(&["cluster", "init"]);
-    assert!(!lab.ok(&["info"]).contains("169.254."));
+    assert!(!lab.ok(&["info"]).contains("192.0.0."));
+}
+
+#[test]
+fn a_subnet_that_contains_the_link_gets_no_warning_and_no_host_address_from_it() {
+    let lab = Lab::new();
+    lab.sh("ip link add d0 type veth peer name d1; ip link set d0 up; ip link set d1 up
+        ip address add 10.8.0.1/24 dev d0");
+    let created = lab.ctl(&["network", "create", "--subnet=192.0.0.0/24", "net"]);
+    assert_eq!((created.code, created.stderr.as_str()), (0, ""));
+    assert!(!lab.ctl(&["doctor"]).stdout.contains("192.0.0."));
+    lab.ok(&["network", "rm", "net"]);
+
+    lab.ok(&["network", "create", "-d", "macvlan", "-o", "parent=d0", "--subnet=192.0.0.0/24", "lan"]);
+    let run = ["run", "--rm", "--net=lan", "--add-host=x:host-gateway", "--", "cat", "/etc/hosts"];
+    wait_until("the name leads to the main address", || lab.ok(&run), |hosts| hosts.contains("10.8.0.1\tx"));
+}
+
+#[test]
+fn udp_services_reply_although_outgoing_traffic_is_denied() {
+    let lab = Lab::new();
+    lab.sh("ip link add d0 type veth peer name d1; ip link set d0 up
+        nft 'table ip host { chain output { type filter hook output priority 0; policy drop
+            oif lo accept; ct state established,related accept; }; }'");
+    lab.ok(&["network", "create", "--subnet=10.3.0.0/24", "net"]);
+    lab.run_idle("c", &["--net=net"]);
+    let service = Service::start(&lab.path("/proc/1/ns/net"), 5000);
+
+    for (change, source) in [
+        ("ip address add 10.8.0.1/24 dev d0", "10.8.0.1"),
+        ("ip address flush dev d0; ip address add 10.8.0.2/24 dev d0", "10.8.0.2"),
+        ("ip address flush dev d0", "192.0.0.65"),
+    ] {
+        lab.sh(change);
+        let route = || lab.sh("ip route get 192.0.0.66");
+        wait_until(change, route, |route| {
+            route.contains("vsw-host") && route.contains(&format!("src {source} "))
+        });
+        eventually("the gateway has the new address", || {
+            Ok(connect(&lab.netns("c"), (ip(GATEWAY[0]), 5000).into())?)
+        });
+        service.assert_reached(&lab.netns("c"), ip(GATEWAY[0]));
+    }
+}
+
+#[test]
+fn doctor_reports_a_link_that_cannot_be_created() {
+    let mut lab = Lab::new();
+    lab.term();
+    lab.sh("for name in vsw-host $(seq -f vsw-host-%g 2 16); do ip tuntap add dev $name mode tap; done");
+    lab.start();
+    let report = lab.ctl(&["doctor"]);
+    assert!(report.code != 0 && report.stdout.contains(BYPASS), "{report:?}");
+
+    lab.term();
+    lab.start_with(&["--bypass-host-firewall"]);
+    assert!(!lab.ctl(&["doctor"]).stdout.contains(BYPASS));
+}
+
+#[test]
+fn root_without_the_rights_for_a_link_gets_no_error() {
+    for confinement in [["unshare", "--map-root-user"], ["setpriv", "--bounding-set=-sys_admin"]] {
+        let lab = Lab::new();
+        let command =
+            ["/mnt/vswitchd", "--data-dir=/tmp/other", "--socket=/tmp/other.sock", "--vxlan-port=4790"];
+        let other = Process::spawn(&lab, &[&confinement[..], &command].concat());
+        other.wait_for(BYPASS);
+        other.wait_for("ready");
+
+        let report = lab.sh("/mnt/vswitchctl -H unix:///tmp/other.sock doctor || true");
+        assert!(!report.is_empty() && !report.contains(BYPASS), "{confinement:?}: {report}");
+    }
 }
 
 /// Tailscale sends all destinations to an exit node with a rule that comes before the table `main`.
@@ -350,6 +431,8 @@ fn the_link_outlasts_a_restart_and_is_repaired() {
         "ip link set vsw-host down",
         "ip address flush dev vsw-host",
         "echo 1 >/proc/sys/net/ipv6/conf/vsw-host/disable_ipv6",
+        "ip link set vsw-host address 02:00:00:00:00:09",
+        "ip address add 10.77.0.1/32 dev vsw-host scope link; ip address del 192.0.0.65/30 dev vsw-host",
         "ip link del vsw-host",
     ] {
         site.lab.sh(damage);
@@ -357,6 +440,11 @@ fn the_link_outlasts_a_restart_and_is_repaired() {
         wait_until(damage, routes, |routes| {
             SOURCES.iter().all(|source| routes.contains(&format!("{source} ")))
         });
+        wait_until(
+            damage,
+            || site.lab.sh("ip address show vsw-host"),
+            |shown| shown.contains("02:76:73:77:00:01") && shown.contains("192.0.0.65/30"),
+        );
         eventually("the link is up", || Ok(site.connect("c", (address(0)[1], 5000))?));
         assert_open_at_all_addresses(&site, &open);
     }
@@ -384,10 +472,12 @@ fn each_daemon_has_its_own_link_beside_an_attached_host() {
     ctl("run -d --name=d --net=other -- sleep 100000");
     let client = lab.path(format!("/proc/{}/ns/net", ctl("inspect --format '{{.State.Pid}}' d").trim()));
 
-    for (at, source) in address(0).into_iter().zip(["169.254.255.6", "fd76:7377:6974::6"]) {
+    for (at, source) in address(0).into_iter().zip(["192.0.0.70", "fd76:7377:6974::6"]) {
         assert_eq!(open.assert_reached(&client, at), ip(source));
-        web.assert_serves(&client, (at, 5001).into());
+        assert_eq!(web.assert_serves(&client, (at, 5001).into()), ip(source));
     }
+    open.assert_blocked(&client, ip("192.0.0.65"));
+    open.assert_blocked(&lab.netns("c"), ip("192.0.0.69"));
     assert_open_at_all_addresses(&site, &open);
 
     Service::start(&site.netns(), 5432).assert_blocked(&client, address(0)[0]);

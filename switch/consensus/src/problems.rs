@@ -25,7 +25,7 @@ pub enum Source {
     WithheldReplicas,
     /// A published port bypasses the firewall chain `DOCKER-USER`.
     DockerUser,
-    /// The link through which containers reach the host cannot be restored.
+    /// The link through which containers reach the host cannot be created or restored.
     HostLink,
     /// The last write to the local store has failed.
     Store,

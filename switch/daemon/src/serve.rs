@@ -33,11 +33,12 @@ use crate::shared::{Daemon, disk, waits};
 use crate::socket::{self, remove_socket};
 use crate::{cluster, events, http, journal};
 use vswitch_consensus::Replica;
+use vswitch_consensus::problems::Source;
 use vswitch_datapath::forward::fdb::{Fdb, FdbConfig};
 use vswitch_datapath::forward::{ForwardConfig, StormLimit};
 use vswitch_dataplane::worker::{Dataplane, DataplaneConfig, EngineKind};
 use vswitch_fastpath::nat::Nat;
-use vswitch_gateway::Divert;
+use vswitch_gateway::{Divert, HostLink};
 use vswitch_state::State;
 use vswitch_state::allocator;
 use vswitch_sys::vitals::Vitals;
@@ -186,10 +187,13 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
     let (divert, nat) = fabric.as_ref().ok().map(|fabric| (fabric.divert(), fabric.nat())).unzip();
     let divert = divert.or_else(|| rootless.iter().flatten().map(RootlessFabric::divert).next());
 
-    let dataplane = start_dataplane(&config, Arc::clone(&fdb), divert, nat, events.clone(), vitals.clone())?;
+    let link = host_link::open(&config);
+    let dataplane = start_dataplane(&config, &fdb, divert, nat, &link, events.clone(), vitals.clone())?;
     let cluster = cluster::start(&config, vitals.clone()).await?;
     let state = Arc::clone(replica.state());
     let daemon = Arc::new(Daemon::new(config, dataplane, fdb, fabric, rootless, state, cluster.clone()));
+    daemon.problems.set_error(Source::HostLink, link.err());
+
     let config = &daemon.config;
     let group = config.socket_group.as_deref().or_else(socket::usual_group);
     let listener = socket::listen(&config.socket, group).await?;
@@ -419,9 +423,10 @@ fn open_rootless_fabric(config: &Config) -> anyhow::Result<Option<Result<Rootles
 
 fn start_dataplane(
     config: &Config,
-    fdb: Arc<Fdb>,
+    fdb: &Arc<Fdb>,
     divert: Option<Divert>,
     nat: Option<Nat>,
+    host_link: &Result<Option<Arc<HostLink>>, String>,
     events: mpsc::Sender<ControlEvent>,
     vitals: Vitals,
 ) -> anyhow::Result<Dataplane> {
@@ -438,12 +443,12 @@ fn start_dataplane(
         pin_cpus: config.pin_cpus.clone(),
         poll: Duration::from_micros(config.poll_us.into()),
         burst_frames: DataplaneConfig::BURST_FRAMES,
-        fdb,
+        fdb: Arc::clone(fdb),
         forward: ForwardConfig { storm, gateway: storm },
         coalesce: config.coalesce,
         divert,
         nat,
-        host_link: host_link::open(config),
+        host_link: host_link.clone().unwrap_or_default(),
         on_port_death: Arc::new(move |port| {
             // If the queue is full, the control loop is busy. Its next tick checks for dead ports anyway.
             let _ = events.try_send(ControlEvent::PortDied(port));

@@ -21,6 +21,7 @@ use vswitch_datapath::frame::headers::{PROTOCOL_TCP, PROTOCOL_UDP};
 use vswitch_datapath::gateway::dns;
 use vswitch_datapath::gateway::egress::ANY_LISTENER;
 use vswitch_datapath::tables::{Map, Outside};
+use vswitch_proto::address::{HOST_LINKS_IPV4, HOST_LINKS_IPV6};
 use vswitch_proto::id::PortId;
 use vswitch_sys::lock;
 use vswitch_sys::netns::NetNs;
@@ -46,7 +47,7 @@ impl LinkNumber {
 
     /// Returns all numbers, in the order in which daemons take them.
     pub fn all() -> impl Iterator<Item = LinkNumber> {
-        (0..63).map(LinkNumber)
+        (0..16).map(LinkNumber)
     }
 
     /// Returns the name of the host's interface.
@@ -54,16 +55,17 @@ impl LinkNumber {
         if self.0 == 0 { "vsw-host".into() } else { format!("vsw-host-{}", self.0 + 1) }
     }
 
-    /// Returns the address of the host's interface. No machine assigns itself an address in 169.254.255.0/24 (RFC 3927 section 2.1).
+    /// Returns the address of the host's interface.
     pub fn host_address(self) -> Ipv4Addr {
-        Ipv4Addr::new(169, 254, 255, 4 * self.0 + 1)
+        Ipv4Addr::from_bits(HOST_LINKS_IPV4.addr().to_bits() + u32::from(4 * self.0 + 1))
     }
 
     /// Returns the IPv4 and the IPv6 address from which the host's services see the containers' flows.
     pub fn sources(self) -> [IpAddr; 2] {
-        let last = 4 * self.0 + 2;
-        let ipv6 = Ipv6Addr::new(0xfd76, 0x7377, 0x6974, 0, 0, 0, 0, last.into());
-        [Ipv4Addr::new(169, 254, 255, last).into(), ipv6.into()]
+        let offset = 4 * self.0 + 2;
+        let ipv4 = Ipv4Addr::from_bits(HOST_LINKS_IPV4.addr().to_bits() + u32::from(offset));
+        let ipv6 = Ipv6Addr::from_bits(HOST_LINKS_IPV6.addr().to_bits() + u128::from(offset));
+        [ipv4.into(), ipv6.into()]
     }
 
     /// Returns the source address of flows to `to`.

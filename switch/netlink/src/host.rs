@@ -23,6 +23,7 @@ use super::{
     Lenient, Link, NetlinkError, RT_TABLE_LOCAL, address_of, destination_of, gateway_of, get_links,
     interface_of, ip_in, link_of, links, list, list_routes, metric_of, occupied_prefix, visit,
 };
+use vswitch_proto::address::is_host_link;
 use vswitch_proto::id::MacAddr;
 use vswitch_sys::netns::NetNs;
 
@@ -291,7 +292,8 @@ fn rank(address: &AddressMessage, way_out: Option<u32>) -> Option<(Rank, IpAddr)
     let is_unusable = has(AddressFlags::Tentative, AddressHeaderFlags::Tentative)
         || has(AddressFlags::DadFailed, AddressHeaderFlags::DadFailed)
         || !matches!(header.scope, AddressScope::Universe | AddressScope::Site)
-        || ip.is_loopback();
+        || ip.is_loopback()
+        || is_host_link(ip);
     let is_deprecated = has(AddressFlags::Deprecated, AddressHeaderFlags::Deprecated);
     let is_secondary = has(AddressFlags::Secondary, AddressHeaderFlags::Secondary);
     let rank = (Reverse(way_out == Some(header.index)), header.index, is_deprecated, is_secondary);

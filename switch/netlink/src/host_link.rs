@@ -8,13 +8,15 @@ use std::os::fd::{AsFd, AsRawFd};
 use ipnet::IpNet;
 use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressScope};
 use netlink_packet_route::link::{InfoData, InfoVeth, LinkAttribute};
-use netlink_packet_route::route::RouteScope;
+use netlink_packet_route::route::{RouteAttribute, RouteScope};
 use rtnetlink::{Handle, LinkUnspec, LinkVeth, RouteMessageBuilder};
+use vswitch_proto::id::MacAddr;
 use vswitch_sys::netns::NetNs;
 
 use super::{
-    Link, NetlinkError, ROUTE_ORIGIN, RT_TABLE_LOCAL, Route, add_address, delete_link, existing, find,
-    interface_of, ipv6, leads_to, link, look_up_route, replace_route, request, unless_ipv6_off, visit,
+    Link, NetlinkError, ROUTE_ORIGIN, RT_TABLE_LOCAL, Route, add_address, address_of, delete_link, existing,
+    find, interface_of, ip_in, ipv6, leads_to, link, list, look_up_route, replace_route, request,
+    unless_ipv6_off, visit,
 };
 
 /// Name of the end in the gateway's namespace.
@@ -42,6 +44,9 @@ pub struct HostPair<'a> {
     pub sources: [IpAddr; 2],
     /// Whether to enable IPv6 on the host's end even if the host disables it for new interfaces.
     pub needs_ipv6: bool,
+    /// The address from which an IPv4 UDP service replies if it listens on all addresses. Conntrack recognizes the reply only if the
+    /// request went to that address.
+    pub reply_source: Ipv4Addr,
 }
 
 impl HostPair<'_> {
@@ -80,18 +85,31 @@ impl HostPair<'_> {
         delete_link(self.inner, INNER_END).map(drop)
     }
 
-    /// Whether the host routes its replies through the pair. It loses these routes with the interface, its address or its up state.
-    pub fn is_routed(&self) -> Result<bool, NetlinkError> {
+    /// Whether the host's end has its addresses and routes. It loses the routes when it goes down.
+    pub fn is_intact(&self) -> Result<bool, NetlinkError> {
         visit(self.host, async |handle| {
             let Some(end) = find(&handle, &self.name).await? else { return Ok(false) };
-            for source in self.sources.into_iter().filter(|source| source.is_ipv4() || self.needs_ipv6) {
-                let routes = look_up_route(&handle, None, source).await;
-                if routes.unwrap_or_default().first().and_then(interface_of) != Some(end.index) {
-                    return Ok(false);
-                }
-            }
-            Ok(true)
+            let assigned = list(handle.address().dump().execute(), "addresses").await?;
+            let own = IpNet::new_assert(self.host_address.into(), self.prefix_len);
+            let has_address = assigned
+                .iter()
+                .any(|found| found.header.index == end.index && address_of(found) == Some(own));
+
+            let [ipv4, ipv6] = self.sources;
+            Ok(has_address
+                && end.mac == Some(MacAddr(MAC))
+                && self.is_routed(&handle, &end, ipv4).await
+                && (!self.needs_ipv6 || self.is_routed(&handle, &end, ipv6).await))
         })
+    }
+
+    /// Whether the host sends its replies to `source` through `end`, and from the right address.
+    async fn is_routed(&self, handle: &Handle, end: &Link, source: IpAddr) -> bool {
+        let routes = look_up_route(handle, None, source).await.unwrap_or_default();
+        let Some(route) = routes.first() else { return false };
+
+        let from = attribute!(route, RouteAttribute::PrefSource).and_then(ip_in);
+        interface_of(route) == Some(end.index) && (source.is_ipv6() || from == Some(self.reply_source.into()))
     }
 
     /// Brings both ends up, and adds their addresses and routes.
@@ -119,14 +137,20 @@ impl HostPair<'_> {
         address.execute().await?;
 
         // The table `local` comes before the rules with which a VPN claims all destinations.
-        for source in self.sources {
+        let route_to = |source: IpAddr| {
             let route = RouteMessageBuilder::<IpAddr>::new_static()
                 .destination_prefix(source, IpNet::from(source).prefix_len());
             let route = route.output_interface(end.index).protocol(ROUTE_ORIGIN);
-            let route = route.scope(RouteScope::Link).table_id(RT_TABLE_LOCAL.into()).build();
+            route.scope(RouteScope::Link).table_id(RT_TABLE_LOCAL.into())
+        };
+        for source in self.sources {
+            let route = route_to(source).priority(1).build();
             unless_ipv6_off(source, handle.route().replace(route).execute().await)?;
         }
-        Ok(())
+
+        // The kernel may delete this route with its source address. The one above then takes over.
+        let preferred = route_to(self.sources[0]).pref_source(self.reply_source.into()).build();
+        handle.route().replace(preferred).execute().await
     }
 
     async fn configure_inner_end(&self, handle: &Handle, end: &Link) -> Result<(), rtnetlink::Error> {

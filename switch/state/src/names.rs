@@ -22,6 +22,7 @@ use std::fmt::{Display, Write as _};
 use std::net::{IpAddr, Ipv4Addr};
 use std::rc::Rc;
 
+use vswitch_proto::address::is_host_link;
 use vswitch_proto::command::Addresses;
 use vswitch_proto::id::{ContainerId, Name, NetworkId};
 
@@ -249,7 +250,8 @@ fn direct_host_address(view: View<'_>, container: &Container, here: &Surrounding
     }
 
     let main = here.ipv4.map(IpAddr::V4).filter(|ip| !ip.is_loopback());
-    let own = || main.into_iter().chain(here.host.iter().map(ipnet::IpNet::addr));
+    let own =
+        || main.into_iter().chain(here.host.iter().map(ipnet::IpNet::addr)).filter(|ip| !is_host_link(*ip));
     let mut pools = networks.iter().flat_map(|network| &network.pools);
     pools.find_map(|pool| own().find(|ip| pool.subnet.contains(ip))).or(main)
 }

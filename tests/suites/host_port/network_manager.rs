@@ -55,7 +55,7 @@ fn the_host_keeps_its_address_when_networking_is_turned_off_and_on() {
     wait_until("the other address is removed", addresses, |shown| !shown.contains("10.6.0.1"));
     lab.sh("nmcli networking on");
 
-    assert_says(&addresses(), &["10.7.0.3/24", "169.254.255.1/30"]);
+    assert_says(&addresses(), &["10.7.0.3/24", "192.0.0.65/30"]);
     let service = Service::start(&lab.path("/proc/1/ns/net"), 5000);
     service.assert_reached(&lab.netns("web"), [10, 7, 0, 1].into());
     lab.wait_until_reaches("web", "10.7.0.3");

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::{MissedTickBehavior, interval};
 use vswitch_consensus::service::OwnAddress;
 use vswitch_netlink::{self as netlink, NetlinkError, StableAddress};
-use vswitch_proto::address::{HostPort, NODE_PORT, is_public};
+use vswitch_proto::address::{HostPort, NODE_PORT, is_host_link, is_public};
 use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_state::shared::Node;
 use vswitch_sys::netns::NetNs;
@@ -218,7 +218,11 @@ async fn resolve(requested: &str) -> Result<SocketAddr, Error> {
             IpAddr::V4(ip) => ip.is_unspecified() || ip.is_multicast() || ip.is_broadcast(),
             IpAddr::V6(ip) => ip.is_unspecified() || ip.is_multicast() || ip.is_unicast_link_local(),
         };
-        return if is_unusable { Err(unusable("is not a routable unicast address")) } else { Ok(address) };
+        return if is_unusable || is_host_link(address.ip()) {
+            Err(unusable("is not a routable unicast address"))
+        } else {
+            Ok(address)
+        };
     }
 
     let addresses = query(netlink::stable_addresses).await?;

@@ -38,7 +38,7 @@ pub async fn refresh(daemon: &Arc<Daemon>) -> bool {
         .await;
 
     if let Ok(found) = &found {
-        repair_host_link(daemon, found.ipv6.is_some()).await;
+        repair_host_link(daemon, found.clone()).await;
     }
 
     let before = daemon.host_addresses();
@@ -61,8 +61,13 @@ pub async fn refresh(daemon: &Arc<Daemon>) -> bool {
     has_changed
 }
 
-async fn repair_host_link(daemon: &Arc<Daemon>, has_ipv6: bool) {
-    let repaired = daemon.blocking(move |daemon| host_link::repair(daemon, has_ipv6)).await;
+async fn repair_host_link(daemon: &Arc<Daemon>, here: Surroundings) {
+    // Without a link, the problem says why it could not be created.
+    if daemon.dataplane.host_link().is_none() {
+        return;
+    }
+
+    let repaired = daemon.blocking(move |daemon| host_link::repair(daemon, &here)).await;
     let problem = repaired.err().map(|error| {
         let remedy = "fix that, or restart vswitchd";
         (Severity::Error, format!("containers cannot reach the services of this host: {error}; {remedy}"))
@@ -118,18 +123,17 @@ fn host_addresses(found: Addresses, daemon: &Daemon) -> Surroundings {
     let cluster = own.into_iter().flat_map(|own| [own.listen.port(), own.advertised().port()]);
     let metrics = config.metrics_listen.map(|address| address.port());
 
-    // The gateway's sockets behind the host link count as the host's own, but no container may send to them.
+    // The gateway's sockets behind the host link count as the host's own.
     let sources = daemon.dataplane.host_link().into_iter().flat_map(|link| link.number.sources());
-    let sources: Vec<IpNet> = sources.map(IpNet::from).collect();
 
     Surroundings {
-        host: [found.local, sources.clone()].concat(),
+        host: found.local.into_iter().chain(sources.map(IpNet::from)).collect(),
         on_ports: found.on_ports,
         ipv4: found.ipv4,
         ipv6: found.ipv6,
         ipv6_routers: found.ipv6_routers,
         peers: daemon.cluster.alternate_addresses().values().map(SocketAddr::ip).collect(),
-        deny: found.broadcast.into_iter().chain(sources).chain(config.egress_deny.iter().copied()).collect(),
+        deny: found.broadcast.into_iter().chain(config.egress_deny.iter().copied()).collect(),
         docker_bridges: docker_bridges::find(config, &found.docker_routes),
         own_ports: cluster.chain([config.vxlan_port]).chain(metrics).collect(),
         vxlan_port: config.vxlan_port,

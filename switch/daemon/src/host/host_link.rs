@@ -4,6 +4,7 @@
 //! the kernel can still deliver the streams that containers have finished.
 
 use std::fs;
+use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -11,7 +12,9 @@ use std::sync::Arc;
 use anyhow::{Context, bail};
 use vswitch_gateway::{HostLink, LinkNumber};
 use vswitch_netlink::{self as netlink, HostPair, NetlinkError};
-use vswitch_sys::netns::NetNs;
+use vswitch_state::plan::Surroundings;
+use vswitch_sys::features::is_in_user_namespace;
+use vswitch_sys::netns::{NetNs, NetNsError};
 
 use super::interface::host_endpoint::signature;
 use crate::config::Config;
@@ -19,26 +22,52 @@ use crate::fabric::file_beside;
 use crate::shared::Daemon;
 
 /// Takes over the previous daemon's link, or creates one. Returns `None` if flows to the host use the loopback interface instead.
-pub fn open(config: &Config) -> Option<Arc<HostLink>> {
+///
+/// # Errors
+/// Returns the problem to report if they do so because of a fault that the administrator can fix.
+pub fn open(config: &Config) -> Result<Option<Arc<HostLink>>, String> {
     if config.is_of_user {
-        return None;
+        return Ok(None);
     }
     if config.bypasses_host_firewall {
         unpin(config);
-        return None;
+        return Ok(None);
     }
 
     match set_up(config) {
-        Ok(link) => Some(Arc::new(link)),
+        Ok(link) => Ok(Some(Arc::new(link))),
         Err(error) => {
             unpin(config);
-            tracing::warn!(
+            let message = format!(
                 "containers bypass the host's firewall when they connect to this host: {error:#}; fix that and restart vswitchd, \
                  or accept it with `bypass-host-firewall = true`"
             );
-            None
+            tracing::warn!("{message}");
+            if is_denied(&error) && is_confined() { Ok(None) } else { Err(message) }
         }
     }
+}
+
+/// Whether the kernel has refused a step of the setup for lack of permission.
+fn is_denied(error: &anyhow::Error) -> bool {
+    match (error.downcast_ref(), error.downcast_ref()) {
+        (Some(NetNsError::Create(source)), _)
+        | (_, Some(NetlinkError::Namespace(source) | NetlinkError::Request { source, .. })) => {
+            source.kind() == ErrorKind::PermissionDenied
+        }
+        _ => false,
+    }
+}
+
+/// Whether the daemon is root only in a user namespace, or in a container that withholds the capabilities to create the link.
+fn is_confined() -> bool {
+    /// The bits of `CAP_NET_ADMIN` and `CAP_SYS_ADMIN`.
+    const NEEDED: u64 = (1 << 12) | (1 << 21);
+
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let effective =
+        status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("CapEff:\t")?, 16).ok());
+    is_in_user_namespace() || effective.is_some_and(|effective| effective & NEEDED != NEEDED)
 }
 
 fn set_up(config: &Config) -> anyhow::Result<HostLink> {
@@ -55,7 +84,7 @@ fn set_up(config: &Config) -> anyhow::Result<HostLink> {
     };
 
     let number = claim_number(config, &host, &namespace)?;
-    let pair = pair(number, &host, &namespace, false);
+    let pair = pair(number, &host, &namespace);
     netlink::sign(&host, &pair.name, &owner(config))?;
     pair.configure()?;
     Ok(HostLink::new(number, namespace, host))
@@ -82,9 +111,8 @@ fn claim_number(config: &Config, host: &NetNs, namespace: &NetNs) -> anyhow::Res
             continue;
         }
 
-        match pair(number, host, namespace, false).create() {
-            Err(NetlinkError::Request { source, .. })
-                if source.kind() == std::io::ErrorKind::AlreadyExists => {}
+        match pair(number, host, namespace).create() {
+            Err(NetlinkError::Request { source, .. }) if source.kind() == ErrorKind::AlreadyExists => {}
             created => return created.map(|()| number).context("the kernel may lack the module veth"),
         }
     }
@@ -92,11 +120,19 @@ fn claim_number(config: &Config, host: &NetNs, namespace: &NetNs) -> anyhow::Res
 }
 
 /// Restores the link if another program has changed or removed it. Until then, containers cannot reach the host's services.
-/// `has_ipv6` is whether the host has an IPv6 address that containers can connect to.
-pub fn repair(daemon: &Daemon, has_ipv6: bool) -> Result<(), NetlinkError> {
+pub fn repair(daemon: &Daemon, here: &Surroundings) -> Result<(), NetlinkError> {
     let Some(link) = daemon.dataplane.host_link() else { return Ok(()) };
-    let pair = pair(link.number, &link.host, &link.namespace, has_ipv6);
-    if pair.is_routed()? {
+    let mut pair = pair(link.number, &link.host, &link.namespace);
+    pair.needs_ipv6 = here.ipv6.is_some();
+
+    // Flows to a gateway's address go to the host's main address. If that is in a VRF, it is not local and cannot be a route's source.
+    if let Some(main) = here.ipv4
+        && here.host.iter().any(|prefix| prefix.contains(&IpAddr::V4(main)))
+    {
+        pair.reply_source = main;
+    }
+
+    if pair.is_intact()? {
         return Ok(());
     }
 
@@ -116,7 +152,7 @@ pub fn close(daemon: &Daemon) {
     }
 
     // If this fails, the kernel removes the pair later, with its namespace.
-    let _ = pair(link.number, &link.host, &link.namespace, false).delete();
+    let _ = pair(link.number, &link.host, &link.namespace).delete();
     unpin(&daemon.config);
 }
 
@@ -128,7 +164,7 @@ fn has_connections() -> bool {
     })
 }
 
-fn pair<'a>(number: LinkNumber, host: &'a NetNs, inner: &'a NetNs, needs_ipv6: bool) -> HostPair<'a> {
+fn pair<'a>(number: LinkNumber, host: &'a NetNs, inner: &'a NetNs) -> HostPair<'a> {
     HostPair {
         host,
         inner,
@@ -136,7 +172,8 @@ fn pair<'a>(number: LinkNumber, host: &'a NetNs, inner: &'a NetNs, needs_ipv6: b
         host_address: number.host_address(),
         prefix_len: LinkNumber::PREFIX_LEN,
         sources: number.sources(),
-        needs_ipv6,
+        needs_ipv6: false,
+        reply_source: number.host_address(),
     }
 }
 

@@ -215,6 +215,7 @@ mod tests {
             ("::", 1, "100:0:0:1::8", "no address"),
             ("169.254.1.1", 1, "172.17.0.1", "link-local"),
             ("fe80::1", 1, "fd00::1", "link-local"),
+            ("192.0.0.66", 1, "192.0.0.66", "a container of another daemon"),
             ("2001:db8::1", 4, "192.0.0.8", "the other family"),
             ("::1", 4, "172.17.0.1", "loopback of the other family"),
             ("fe80::1", 4, "172.17.0.1", "link-local of the other family"),

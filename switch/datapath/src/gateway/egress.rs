@@ -6,7 +6,7 @@
 //!
 //! 1. Internal networks and networks with egress turned off have no outbound access.
 //! 2. Unspecified, loopback, IPv6 link-local, multicast and broadcast addresses are always blocked. So are the [`DummyAddresses`],
-//!    which stand for the clients of published ports.
+//!    which stand for the clients of published ports, and the addresses of all daemons' host links.
 //! 3. IPv4 link-local addresses and other cloud metadata addresses are blocked, unless the network's allow list names them
 //!    specifically.
 //! 4. The subnets of all networks on this host and in the cluster are always blocked, including the sender's own. Containers in
@@ -31,7 +31,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use ipnet::IpNet;
-use vswitch_proto::address::is_metadata;
+use vswitch_proto::address::{is_host_link, is_metadata};
 
 use super::clients::DummyAddresses;
 use super::dns;
@@ -186,7 +186,7 @@ impl Outside {
     /// Rejects reserved addresses, metadata addresses that are not allowed, and addresses in the subnet of any network.
     fn check_place(&self, egress: &Egress, address: IpAddr) -> Result<(), DropReason> {
         let is_open = || egress.metadata.contains(address);
-        if is_reserved(address) || DummyAddresses::all().contains(&address) {
+        if is_reserved(address) || DummyAddresses::all().contains(&address) || is_host_link(address) {
             return Err(DropReason::EgressReserved);
         }
         if is_metadata(address) && !is_open() {

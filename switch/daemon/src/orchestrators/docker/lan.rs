@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use vswitch_proto::address::overlap;
+use vswitch_proto::address::{is_host_link, overlap};
 use vswitch_proto::api::{Error, NetworkCreate, Pool};
 use vswitch_proto::command::options::{DHCP_OPTION, PARENT_OPTION};
 use vswitch_proto::command::{Attachment, NetworkKind};
@@ -141,7 +141,8 @@ pub(super) fn blocks_other_network(control: &Control, network: &Network, route: 
     let here = control.daemon.host_addresses();
     let subnets = seen.view().networks().flat_map(|other| &other.pools).map(|pool| pool.subnet);
     let is_other = |prefix: &IpNet| network.pools.iter().all(|pool| !pool.subnet.contains(prefix));
-    let mut others = subnets.chain(here.host.iter().copied()).filter(is_other);
+    let own = here.host.iter().copied().filter(|prefix| !is_host_link(prefix.addr()));
+    let mut others = subnets.chain(own).filter(is_other);
     is_leased && route.route_type == NEXT_HOP && others.any(|other| overlap(other, route.destination))
 }
 
