@@ -219,8 +219,7 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
     responder::answer_nodes(&control);
     restart_all(&control);
 
-    let serving = http::serve(listener, control.clone());
-    let server = tokio::spawn(vitals.clone().watch("the API server", serving));
+    let server = tokio::spawn(vitals.clone().watch("the API server", http::serve(listener, control.clone())));
     serve_metrics(&mut keepers, metrics, &control, &vitals);
 
     let docker = Docker::new(control.clone());

@@ -146,7 +146,7 @@ pub fn repair(daemon: &Daemon, here: &Surroundings) -> Result<(), NetlinkError> 
 /// Removes the link at shutdown, unless a container or a connection still needs it.
 pub fn close(daemon: &Daemon) {
     let Some(link) = daemon.dataplane.host_link() else { return };
-    let has_containers = daemon.state().containers().any(|container| container.is_live());
+    let has_containers = daemon.state().containers().any(vswitch_state::Container::is_live);
     if has_containers || link.namespace.run(has_connections).unwrap_or(false) {
         return;
     }

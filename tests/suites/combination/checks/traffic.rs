@@ -8,7 +8,7 @@ use vswitch_tests::wait::{eventually, wait_until};
 use super::{Servers, wiretap};
 use crate::combination::hosts::{HOSTS, OUTSIDER, lan_address};
 use crate::combination::model::{
-    Container, ContainerId, ContainerKind, Endpoint, Link, Model, NetworkId, Reach,
+    Container, ContainerId, ContainerKind, Endpoint, Link, Model, Network, NetworkId, Reach,
 };
 use crate::combination::probes::{
     SERVER_PORT, Server, echo_tcp, echo_udp, send_note, source_for, unspecified,
@@ -64,7 +64,7 @@ pub fn host_is_reached(world: &World) {
     let model = &world.model;
     let _servers = HOSTS.map(|host| Server::start(&world.lab(host).path("/proc/1/ns/net"), host));
     for (id, container) in model.running() {
-        let is_on_lan = model.networks_of(container).any(|network| network.is_lan());
+        let is_on_lan = model.networks_of(container).any(Network::is_lan);
         if has_way_out(model, container) && !is_on_lan && container.links.iter().all(Link::can_send) {
             let what = format!("{} reaches its host", label(model, id));
             let server = (lan_address(container.host, false), SERVER_PORT).into();
