@@ -134,9 +134,9 @@ fn run_small_lab(limit: u32, kept_max: usize, flags: &[&str]) {
 
 #[test]
 fn a_small_lab_needs_few_descriptors() {
-    // Half of the descriptors that stay open serve the fast path and NAT in the kernel.
-    run_small_lab(80, 60, &[]);
-    run_small_lab(64, 32, &["--ports=tap", "--gateway=sockets"]);
+    // Half of the descriptors that stay open serve the fast path and NAT in the kernel. Two are the namespaces of the host link.
+    run_small_lab(82, 62, &[]);
+    run_small_lab(66, 34, &["--ports=tap", "--gateway=sockets"]);
 }
 
 #[test]
