@@ -145,7 +145,7 @@ fn a_member_blocks_an_encrypted_subnet_while_its_interface_waits() {
 
     lab.sh("ip route del 10.5.0.0/16");
     let peer = site.cluster.labs[0].sh("ip -4 -br address show vsw-blue | grep -o '10[.0-9]*'");
-    let ping = || lab.run(&["ping", "-c1", "-W1", peer.trim()]);
+    let ping = || lab.run(&["busybox", "ping", "-c1", "-W1", peer.trim()]);
     wait_until("the interface works", ping, |output| output.code == 0);
     assert!(!lab.sh(&format!("ip route show {SUBNET}")).contains("metric"));
 }
