@@ -215,15 +215,14 @@ fn containers_reach_what_the_host_reaches(server: &Server) {
     let private = [address(0)[0], bridge_address, server.address("db")].map(|ip| SocketAddr::new(ip, 5432));
     for to in private {
         assert_blocked(&server.netns("old"), to);
+        assert_blocked(&server.netns("new"), to);
     }
-    assert_blocked(&server.netns("new"), private[0]);
-    assert_blocked(&server.netns("new"), private[1]);
 
     // From here on, only a deny list keeps containers from the host's service.
     server.docker.sh("ufw allow in on vsw-host to any port 5432");
-    for to in private {
-        assert_connects(&server.netns("new"), to);
-    }
+    assert_connects(&server.netns("new"), private[0]);
+    assert_connects(&server.netns("new"), private[1]);
+    assert_blocked(&server.netns("new"), private[2]);
 
     let deny = format!("vswitch.egress.deny={},10.20.0.0/24", address(0)[0]);
     server.docker.does(&[

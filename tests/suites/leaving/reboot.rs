@@ -135,7 +135,6 @@ fn an_interface_waits_while_the_host_has_its_own_route_to_the_subnet() {
 #[test]
 fn a_member_blocks_an_encrypted_subnet_while_its_interface_waits() {
     let mut site = Site::new("veth");
-    site.cluster.labs[0].ok_again(&["network", "connect", "blue", "host"]);
     site.reboot();
     let lab = site.machine.lab();
     lab.sh("ip route add 10.5.0.0/16 dev u0");
@@ -143,10 +142,13 @@ fn a_member_blocks_an_encrypted_subnet_while_its_interface_waits() {
     lab.wait_for_log(&format!(" overlaps with {SUBNET}: remove that route"));
     wait_for_route(lab, "10.5.0.200", "vsw-blue");
 
-    lab.sh("ip route del 10.5.0.0/16");
-    let peer = site.cluster.labs[0].sh("ip -4 -br address show vsw-blue | grep -o '10[.0-9]*'");
-    let ping = || lab.run(&["busybox", "ping", "-c1", "-W1", peer.trim()]);
-    wait_until("the interface works", ping, |output| output.code == 0);
+    let uplink = uplink(&site.cluster);
+    let traffic = Traffic::new(&site.cluster.labs[0], vec![Sender::new("the host", netns(lab), true)]);
+    traffic.during(&uplink, || {
+        traffic.assert_secret("a reboot with a wider route");
+        lab.sh("ip route del 10.5.0.0/16");
+        traffic.assert_delivered("the route is deleted");
+    });
     assert!(!lab.sh(&format!("ip route show {SUBNET}")).contains("metric"));
 }
 
