@@ -22,7 +22,7 @@ pub(super) fn routes(all: &[RouteMessage], links: &[Link]) -> Vec<BridgeRoute> {
     let bridges: Vec<u32> = bridges.map(|link| link.index).collect();
     let is_bridged = |route: &RouteMessage| interface_of(route).is_some_and(|index| bridges.contains(&index));
 
-    // A VPN replaces the default route with two routes of length 1. Its container is then the way out, and no destination.
+    // Ignore default routes, and the two /1 routes that replace one. A VPN container that they lead to only forwards the traffic.
     let main = all.iter().filter(|route| route.header.table == RouteHeader::RT_TABLE_MAIN);
     let main = main.filter_map(|route| Some((destination_of(route)?, route)));
     let main = main.filter(|(destination, _)| destination.prefix_len() > 1 && !is_special(destination));

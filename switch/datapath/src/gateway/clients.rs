@@ -33,7 +33,8 @@ impl DummyAddresses {
 
     /// Returns all dummy addresses of both IP versions.
     pub fn all() -> [IpAddr; 4] {
-        let (usual, second) = (DummyAddresses::USUAL, DummyAddresses::SECOND);
+        let usual = DummyAddresses::USUAL;
+        let second = DummyAddresses::SECOND;
         [usual.ipv4.into(), usual.ipv6.into(), second.ipv4.into(), second.ipv6.into()]
     }
 

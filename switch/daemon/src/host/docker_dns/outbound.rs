@@ -60,7 +60,7 @@ pub fn has_foreign_interface(interfaces: &[Present]) -> bool {
         .any(|found| !found.link.is_ours && found.link.name != "lo" && !found.addresses.is_empty())
 }
 
-/// What Docker has reported about the networks of a container whose vswitch networks have no outbound access.
+/// A container's networks, as Docker reports them. None of its vswitch networks has outbound access.
 pub struct Networks<'a> {
     /// The container's endpoints in vswitch networks.
     own: Vec<&'a Member>,
