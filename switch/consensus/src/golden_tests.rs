@@ -16,6 +16,8 @@ use vswitch_state::{Network, Phase, State};
 
 use super::state_machine::{StateMachine, decode, encode};
 
+mod replay;
+
 const LOCAL: &str = "commands";
 const SHARED: &str = "shared-commands";
 
