@@ -1,19 +1,24 @@
-//! The administrator, who adds, promotes, demotes, replaces and removes nodes during a run.
+//! The administrator, who adds, promotes, demotes, replaces and removes nodes during a run, and raises the protocol level.
+
+use std::collections::VecDeque;
 
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 use vswitch_consensus::{InitialLog, RaftRole};
 use vswitch_proto::id::NodeId;
 use vswitch_proto::peer::{MemberChange, Members};
+use vswitch_proto::stored::NEWEST;
 
 use super::history::{ClientAnswer, ClientRequest, Refusal};
 use super::world::{Event, World};
-use super::{Bug, MILLISECOND};
+use super::{Bug, MILLISECOND, SECOND, Time};
 
 const VOTERS_MIN: usize = 3;
 const HOSTS_MAX: usize = 8;
 /// Maximum number of attempts at a membership change before it is abandoned.
 const TIMEOUT: u32 = 60;
+/// Protocol levels at which a run may begin, other than the newest.
+const OLD_LEVELS: [u8; 4] = [6, 12, 14, 16];
 
 #[derive(Debug, Default)]
 pub struct Admin {
@@ -25,6 +30,8 @@ pub struct Admin {
     pub nodes: Vec<u64>,
     /// Networks known to clients.
     pub networks: Vec<u32>,
+    /// The protocol levels that the cluster has yet to reach, each with the earliest time for it.
+    pub raises: VecDeque<(Time, u8)>,
     task: Option<Task>,
     /// A member whose disk was lost.
     wiped: Option<NodeId>,
@@ -71,6 +78,34 @@ fn is_done(members: &Members, changes: &[MemberChange]) -> bool {
 }
 
 impl World {
+    /// Lets half of the runs begin at an old level. They reach the newest one amid the faults, so that nodes replay entries of both
+    /// levels, from different snapshots.
+    pub fn plan_levels(&mut self) {
+        let mut upgrade_at = 0;
+        if self.rng.random_bool(0.5) {
+            let level = *OLD_LEVELS.choose(&mut self.rng).expect("there are levels");
+            self.admin.raises.push_back((0, level));
+            upgrade_at = 3 * SECOND + self.rng.random_range(0..self.setup.duration);
+        }
+        self.admin.raises.push_back((upgrade_at, NEWEST));
+    }
+
+    /// Requests the next protocol level if it is due. Returns whether it did.
+    fn raise_level(&mut self) -> bool {
+        if self.admin.nodes.is_empty() {
+            return false;
+        }
+        let Some((at, level)) = self.admin.raises.pop_front_if(|(at, _)| *at <= self.now) else {
+            return false;
+        };
+
+        if at > 0 {
+            self.count("upgrades");
+        }
+        self.command(ClientRequest::RaiseLevel { level });
+        true
+    }
+
     pub fn admin(&mut self) -> Result<(), String> {
         let next = self.rng.random_range(20..60) * MILLISECOND;
         self.plan(next, Event::Admin);
@@ -176,6 +211,9 @@ impl World {
         let Some(members) = self.leader_members().filter(|members| !members.is_joint()) else {
             return Ok(());
         };
+        if self.raise_level() {
+            return Ok(());
+        }
         if let Some(voters) = self.admin.fixed_voters {
             self.grow_to(voters, &members);
             return Ok(());

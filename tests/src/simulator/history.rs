@@ -47,6 +47,9 @@ pub enum ClientRequest {
     },
     /// Rotates the voters' join token. This is the only request that changes the state every time it is repeated.
     RotateToken,
+    RaiseLevel {
+        level: u8,
+    },
     Read,
 }
 
@@ -100,6 +103,7 @@ pub struct Lease {
 struct Specification {
     view: View,
     last_node: u64,
+    level: u8,
 }
 
 #[derive(Debug, Clone)]
@@ -194,6 +198,7 @@ impl ClientRequest {
                 SharedChange::Release { endpoints: vec![EndpointId(id32(endpoint))] }
             }
             ClientRequest::RotateToken => SharedChange::RotateToken { role: Role::Voter },
+            ClientRequest::RaiseLevel { level } => SharedChange::RaiseLevel { level },
             ClientRequest::Read => return None,
         };
         Some(SharedCommand { from: NodeId(from), asked_at, change })
@@ -279,7 +284,7 @@ impl Specification {
             let refusal = if removed { Refusal::Removed } else { Refusal::NotAMember };
             return (*answer == ClientAnswer::Refused(refusal)).then_some(Cow::Borrowed(self));
         }
-        if let Some(refusal) = self.refusal(&operation.request) {
+        if let Some(refusal) = self.refusal(operation) {
             return (*answer == ClientAnswer::Refused(refusal)).then_some(Cow::Borrowed(self));
         }
         let mut next = self.clone();
@@ -290,9 +295,9 @@ impl Specification {
         self.view.nodes.values().filter(|votes| **votes).count()
     }
 
-    fn refusal(&self, request: &ClientRequest) -> Option<Refusal> {
+    fn refusal(&self, operation: &Operation) -> Option<Refusal> {
         let View { nodes, networks, leases, .. } = &self.view;
-        match request {
+        match &operation.request {
             ClientRequest::SetVoter { node } => match nodes.get(node) {
                 None => Some(Refusal::NotAMember),
                 Some(false) if self.voters() >= VOTERS_MAX => Some(Refusal::TooManyVoters),
@@ -316,7 +321,9 @@ impl Specification {
             }
             ClientRequest::Reserve { container, network, wanted, .. } => {
                 let mut here = leases.values().filter(|lease| lease.network == *network);
-                if here.clone().any(|lease| lease.container == *container) {
+                // From level 8, containers on different nodes may have the same ID.
+                let conflicts = |lease: &Lease| self.level < 8 || lease.node == operation.from;
+                if here.clone().any(|lease| lease.container == *container && conflicts(lease)) {
                     return Some(Refusal::AlreadyLeased);
                 }
                 let is_taken = here.any(|lease| Some(lease.address) == *wanted);
@@ -363,6 +370,10 @@ impl Specification {
             (ClientRequest::RotateToken, ClientAnswer::Rotated(epoch)) => {
                 *rotations += 1;
                 rotations == epoch
+            }
+            (ClientRequest::RaiseLevel { level }, ClientAnswer::Done) => {
+                self.level = self.level.max(*level);
+                true
             }
             _ => false,
         }

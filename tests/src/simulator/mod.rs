@@ -13,6 +13,7 @@
 //! - Clocks run at different speeds, jump, and stop for a while.
 //! - Nodes are added, promoted, demoted, replaced and removed; disks are lost permanently, and their hosts
 //!   return as new nodes.
+//! - Half of the clusters begin at an old protocol level, and are upgraded amid the other faults.
 //! - In separate runs, the data directory of one node is restored from a backup (`restore`, which has its own checks).
 //!
 //! # Checks
@@ -98,7 +99,7 @@ pub struct Report {
 }
 
 /// Events that must occur within a small number of runs. If one does not, the runs do not test enough.
-pub const HAS_TO_HAPPEN: [&str; 26] = [
+pub const HAS_TO_HAPPEN: [&str; 27] = [
     "operations",
     "operations given up",
     "moves",
@@ -125,6 +126,7 @@ pub const HAS_TO_HAPPEN: [&str; 26] = [
     "expired mappings",
     "new addresses",
     "idle learners",
+    "upgrades",
 ];
 
 impl Report {

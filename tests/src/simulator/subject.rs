@@ -32,8 +32,6 @@ fn is_left_out() -> bool {
 pub struct Subject {
     pub shared: Shared,
     pub chain: u64,
-    /// Protocol level that the group sees, if it is above that of `shared`.
-    pub level: u8,
 }
 
 /// FNV-1a hash.
@@ -64,7 +62,7 @@ impl StateMachine for Subject {
     }
 
     fn level(&self) -> u8 {
-        self.shared.level().max(self.level)
+        self.shared.level()
     }
 
     fn assigns_addresses(envelope: &SharedEnvelope) -> bool {
@@ -72,12 +70,11 @@ impl StateMachine for Subject {
     }
 
     fn to_bytes(&self) -> Vec<u8> {
-        [&self.chain.to_be_bytes()[..], &[self.level], &self.shared.to_bytes()].concat()
+        [&self.chain.to_be_bytes()[..], &self.shared.to_bytes()].concat()
     }
 
     fn from_bytes(bytes: &[u8]) -> Result<Subject, Unreadable> {
         let (chain, shared) = bytes.split_first_chunk().ok_or(Unreadable::Damaged)?;
-        let (&level, shared) = shared.split_first().ok_or(Unreadable::Damaged)?;
-        Ok(Subject { level, chain: u64::from_be_bytes(*chain), shared: StateMachine::from_bytes(shared)? })
+        Ok(Subject { chain: u64::from_be_bytes(*chain), shared: StateMachine::from_bytes(shared)? })
     }
 }

@@ -11,7 +11,6 @@ use vswitch_consensus::{
 };
 use vswitch_proto::id::{NodeId, RequestId};
 use vswitch_proto::peer::{Body, Members, Message};
-use vswitch_proto::stored::{NEWEST, OLDEST};
 
 use super::admin::Admin;
 use super::chaos::Weather;
@@ -137,20 +136,20 @@ impl World {
         world
     }
 
-    /// Bootstraps the cluster on host 1, starts the administrator and the clients, and returns the protocol level.
-    pub fn bootstrap(&mut self) -> Result<u8, String> {
-        let level = if self.rng.random_bool(0.75) { NEWEST } else { OLDEST };
-        self.build(NodeId(1), InitialLog::founder(&Subject { level, ..Subject::default() }))?;
+    /// Bootstraps the cluster on host 1, and starts the administrator and the clients.
+    pub fn bootstrap(&mut self) -> Result<(), String> {
+        self.plan_levels();
+        self.build(NodeId(1), InitialLog::founder(&Subject::default()))?;
         self.plan(0, Event::Admin);
         for client in 1..=CLIENTS {
             self.plan(2 * SECOND, Event::Client(client, 0));
         }
-        Ok(level)
+        Ok(())
     }
 
     /// Lets the hosts join, injects faults, and repairs them.
     pub fn run(&mut self) -> Result<Report, String> {
-        let level = self.bootstrap()?;
+        self.bootstrap()?;
         self.plan(3 * SECOND, Event::Chaos);
         self.until(3 * SECOND + self.setup.duration)?;
         self.heal()?;
@@ -167,7 +166,7 @@ impl World {
         self.history.check()?;
         self.count_many("operations", self.history.operations.len() as u64);
         self.count_many("refusals", self.history.refusals());
-        if level == NEWEST && self.setup.bug.is_none() {
+        if self.admin.raises.is_empty() && self.setup.bug.is_none() {
             self.check_idle_learners()?;
         }
         Ok(self.report.clone())
