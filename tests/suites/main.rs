@@ -135,6 +135,7 @@ mod slow_links;
 mod soak;
 mod stock_kernels;
 mod stopped;
+mod stored_data;
 mod streams;
 mod systemd;
 mod terminals;
