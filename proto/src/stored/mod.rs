@@ -6,6 +6,8 @@
 //! and only to a level that every node can read. **Until then, no node writes data of a higher level**, so any node can be
 //! downgraded to its previous version.
 //!
+//! Levels from [`OLDEST`] on can be read, but a cluster works only from [`WORKING`] on. Its leader raises a lower level by itself.
+//!
 //! # How to extend a type
 //! - A **struct** is encoded as a [record](crate::record). The records of commands are in `commands.rs`; all others are next to
 //!   their structs. Postcard stores no field names, so a record declares the level that introduced each added field. Add new
@@ -32,8 +34,11 @@ mod record;
 #[doc(hidden)]
 pub use record::{is_set, next_field};
 
-/// Oldest protocol level that this build can read.
+/// Oldest protocol level that this build can read. It is also the level of every command without newer fields, so it never rises.
 pub const OLDEST: u8 = 6;
+/// Oldest protocol level at which a cluster accepts changes, and which every other node must support. It is the newest level of the
+/// previous release.
+pub const WORKING: u8 = 17;
 /// Newest protocol level that this build can read and write.
 pub const NEWEST: u8 = 17;
 

@@ -19,7 +19,7 @@ use crate::join_proof::Side;
 use crate::observer::OBSERVATION_BYTES_MAX;
 use crate::token::TokenSecret;
 use crate::transport::wire::{
-    Applicant, Denied, Join, Joined, NodeProgress, Progress, Refusal, Request, RequestStamp, Response,
+    Applicant, Denied, Hello, Join, Joined, NodeProgress, Progress, Refusal, Request, RequestStamp, Response,
 };
 use crate::transport::{Caller, Handler, LinkError, OutOfTime};
 use vswitch_state::shared::{Membership, Shared, SharedApplied};
@@ -65,6 +65,11 @@ impl Handler for Member {
         if *refusal != Refusal::Busy {
             self.duplicates.note(node, at, refusal);
         }
+    }
+
+    fn refused_version(&self, node: NodeId, version: &Hello) {
+        let reason = format!(" runs {version}, and is too old for this cluster: upgrade its vswitchd");
+        self.outdated.note(node, reason.into());
     }
 
     fn receive(&self, from: Sender, message: Message) {
@@ -115,20 +120,22 @@ impl Handler for Member {
 
     fn connected(&self, node: NodeId) {
         self.clocks.clear(node);
+        self.outdated.clear(node);
         self.note_accepted(node);
     }
 
     fn not_connected(&self, node: NodeId, error: &LinkError) {
-        // Record only certificate validity errors. Any other error leaves a recorded clock problem in place, because the
-        // connection can break before the TLS alert arrives.
+        // Any other error leaves a recorded problem in place, because the connection can break before the TLS alert arrives.
         match error {
+            LinkError::Version { ours, theirs, .. } if theirs.levels.newest < ours.levels.newest => {
+                self.refused_version(node, theirs);
+            }
             // Both clocks agree that this node's certificate has expired.
             LinkError::FoundOutOfTime(_) if self.has_expired() => {}
             LinkError::OutOfTime { when: when @ OutOfTime::Expired(_), .. } if !self.is_voter(node) => {
                 let reason = format!(
                     " does not answer, because its certificate is {when}: if this host's clock is right, the node renews the \
-                     certificate through a voter; if this persists, upgrade its vswitchd, and run `vswitchctl cluster health` \
-                     on it"
+                     certificate through a voter; if this persists, run `vswitchctl cluster health` on it"
                 );
                 self.clocks.note(node, reason.into());
             }

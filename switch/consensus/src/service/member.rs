@@ -19,7 +19,7 @@ use super::cluster_thread::{GroupHandle, Input, Proposed, View};
 use super::duplicate_nodes::DuplicateNodes;
 use super::error::{ClusterError, Effect};
 use super::refusals::Refusals;
-use super::report::ClockProblems;
+use super::report::ConnectionProblems;
 use super::{Config, MANAGE_TIMEOUT};
 use crate::group::{NotProposed, RaftRole};
 use crate::identity::{Authority, Identity};
@@ -50,7 +50,10 @@ pub(super) struct Member {
     pub(super) authority_lock: tokio::sync::Mutex<()>,
     pub(super) refusals: Refusals,
     pub(super) duplicates: DuplicateNodes,
-    pub(super) clocks: ClockProblems,
+    /// Nodes for which a certificate is expired or not yet valid, according to their clock or this node's clock.
+    pub(super) clocks: ConnectionProblems,
+    /// Nodes that do not support the required protocol level.
+    pub(super) outdated: ConnectionProblems,
     /// Whether this node has learned that it was removed from the cluster. Its copy of the cluster state may never show the
     /// removal, because the leader stops replicating to a removed node.
     pub(super) is_removed: AtomicBool,
@@ -110,7 +113,8 @@ impl Member {
             authority_lock: tokio::sync::Mutex::default(),
             refusals: Refusals::default(),
             duplicates: DuplicateNodes::default(),
-            clocks: ClockProblems::default(),
+            clocks: ConnectionProblems::default(),
+            outdated: ConnectionProblems::default(),
             is_removed: AtomicBool::new(false),
             transport,
             identity: Mutex::new(Arc::new(identity)),

@@ -46,8 +46,8 @@ const SLOW_SYNC: Duration = Duration::from_millis(100);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time to wait for a frame on the idle connection of a node that the leader cannot reach.
 const FRAME_WAIT: Duration = Duration::from_millis(300);
-/// How long a clock problem is reported after it last occurred. Connections are retried every second.
-const CLOCK_SHOWN: Duration = Duration::from_secs(30);
+/// How long a connection problem is reported after it last occurred. Connections are retried every second.
+const PROBLEM_SHOWN: Duration = Duration::from_secs(30);
 /// Clock skew between two nodes above which a problem is reported. Certificates tolerate a skew of one day.
 const SKEW_MS: u64 = 60 * 60 * 1000;
 /// How long a problem is reported after a learner sends a message that only voters may send. This gives an operator time to
@@ -269,6 +269,8 @@ impl Member {
             "a voter was restored from a backup: repair the cluster as described below"
         } else if self.unconfirmed_rejection().is_some() {
             "this node may no longer be a member, as described below"
+        } else if self.outdated.recent().keys().any(|node| self.is_voter(*node)) {
+            "some of them run an old vswitchd: upgrade it as described below"
         } else if is_clock {
             "nodes reject each other's certificates: correct the clocks as described below"
         } else if voters().filter(is_running).count() > voters().count() / 2 {
@@ -382,12 +384,12 @@ impl Member {
     }
 }
 
-/// Nodes that are unreachable because a certificate appears expired or not yet valid according to their clock or this node's
-/// clock. Each entry holds the text that follows the node's name in the message, and the time of the last connection attempt.
+/// Nodes to which connections fail for one known reason. Each entry holds the text that follows the node's name in the message, and
+/// the time of the last connection attempt.
 #[derive(Default)]
-pub(super) struct ClockProblems(Mutex<BTreeMap<NodeId, (Arc<str>, Instant)>>);
+pub(super) struct ConnectionProblems(Mutex<BTreeMap<NodeId, (Arc<str>, Instant)>>);
 
-impl ClockProblems {
+impl ConnectionProblems {
     pub(super) fn note(&self, node: NodeId, reason: Arc<str>) {
         if lock(&self.0).insert(node, (reason.clone(), Instant::now())).is_none() {
             tracing::error!("node {}{reason}", node.0);
@@ -399,8 +401,8 @@ impl ClockProblems {
     }
 
     fn recent(&self) -> BTreeMap<NodeId, Arc<str>> {
-        let clocks = lock(&self.0);
-        let recent = clocks.iter().filter(|(_, (_, last))| last.elapsed() < CLOCK_SHOWN);
+        let problems = lock(&self.0);
+        let recent = problems.iter().filter(|(_, (_, last))| last.elapsed() < PROBLEM_SHOWN);
         recent.map(|(node, (reason, _))| (*node, reason.clone())).collect()
     }
 }
@@ -408,7 +410,7 @@ impl ClockProblems {
 /// One of the problems in [`ClusterHealth`].
 #[derive(Debug)]
 pub enum HealthProblem {
-    /// A node cannot be reached, because it does not answer or a clock is wrong.
+    /// A node cannot be reached, because it does not answer, is too old, or a clock is wrong.
     Unreachable {
         node: Name,
         message: String,
@@ -556,9 +558,14 @@ fn unreachable_nodes(
                 .is_some_and(|report| report.has(Cause::LostChanges) || report.has(Cause::UnusableLog))
     };
 
+    let outdated = member.outdated.recent();
     let mut problems = Vec::new();
     for node in health.nodes.iter().filter(|node| !is_explained(node)) {
-        if let Some(message) = member.unreachable(node, reports.contains_key(&node.id), has_leader) {
+        let message = match outdated.get(&node.id) {
+            Some(reason) => Some(format!("node {}{reason}", node.name)),
+            None => member.unreachable(node, reports.contains_key(&node.id), has_leader),
+        };
+        if let Some(message) = message {
             problems.push(HealthProblem::Unreachable { node: node.name.clone(), message });
         }
     }
@@ -612,7 +619,7 @@ fn other_versions(own: &str, nodes: &[Node]) -> Vec<String> {
             node.name, node.version
         )
     };
-    nodes.iter().filter(|node| node.version != own).map(warning).collect()
+    nodes.iter().filter(|node| !node.is_self && node.version != own).map(warning).collect()
 }
 
 /// Returns a warning if an upgrade is unfinished: all nodes run the new version, but the cluster still uses the old protocol
@@ -719,7 +726,7 @@ impl Member {
         }
 
         for (id, answer) in asked.join_all().await {
-            // Nodes that are busy or run an older version are listed without a report.
+            // Nodes that are busy are listed without a report.
             if let Ok(Response::NodeReport(told)) = answer {
                 reports.insert(id, ParsedReport::new(told));
             }

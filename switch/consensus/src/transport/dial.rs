@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use vswitch_proto::id::NodeId;
-use vswitch_proto::stored::Levels;
+use vswitch_proto::stored::{Levels, WORKING};
 
 use super::frame::{self, FrameError};
 use super::socket::Socket;
@@ -304,8 +304,7 @@ async fn introduce<T: AsyncRead + AsyncWrite + Unpin>(
         }
         Introduction::Joiner | Introduction::Probe => None,
     };
-    let is_read = level.is_none_or(|level| theirs.levels.include(level));
-    if !is_read || !theirs.levels.overlap(ours.levels) {
+    if !theirs.levels.include(level.unwrap_or(WORKING)) || !theirs.levels.overlap(ours.levels) {
         return Err(LinkError::Version { address, ours, theirs, level });
     }
 

@@ -244,8 +244,11 @@ async fn introduce<S: Handler>(
     let channel =
         tls::channel(stream.get_ref().1).map_err(|error| ConnectionFailure::Refused(error.to_string()))?;
 
-    let level = transport.handler.level();
+    let level = transport.required_level();
     let judged = if !theirs.levels.include(level) {
+        if let Some(node) = node {
+            transport.handler.refused_version(node, &theirs);
+        }
         Err(below_level(&theirs, level))
     } else if certificate.is_some() && !credentials.accepts(chain) {
         Err(distrust(&credentials, node))
@@ -420,7 +423,7 @@ impl<S: Handler> ConnectedNode<S> {
         if let Err(refusal) = transport.handler.check_node(node) {
             return Some(refusal);
         }
-        let level = transport.handler.level();
+        let level = transport.required_level();
         if !self.version.levels.include(level) {
             return Some(below_level(&self.version, level));
         }

@@ -36,6 +36,7 @@ use tokio::time::Instant;
 use vswitch_proto::command::NodeStart;
 use vswitch_proto::id::NodeId;
 use vswitch_proto::peer::{Body, Message};
+use vswitch_proto::stored::WORKING;
 use vswitch_state::shared::Shared;
 use vswitch_sys::task;
 
@@ -71,7 +72,7 @@ use log_throttle::LogThrottle;
 use outgoing::OutgoingItem;
 pub use socket::listen;
 use tls::Credentials;
-use wire::{Introduction, NodeIntroduction, Refusal, Request, Response};
+use wire::{Hello, Introduction, NodeIntroduction, Refusal, Request, Response};
 
 /// Time for which a peer on a LAN may owe an answer before its connection is considered dead.
 pub const SILENCE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -116,6 +117,9 @@ pub trait Handler: Send + Sync + 'static {
 
     /// Called when a peer was rejected because it is a duplicate or its log is missing entries.
     fn refused_duplicate(&self, node: NodeId, at: SocketAddr, refusal: &Refusal);
+
+    /// Called when a peer was rejected because it does not support the required protocol level.
+    fn refused_version(&self, node: NodeId, version: &Hello);
 
     fn refused(&self, by: NodeId, refusal: Refusal);
 
@@ -530,12 +534,17 @@ impl<S: Handler> Transport<S> {
         guesses
     }
 
+    /// Returns the protocol level that every peer must support. A cluster below [`WORKING`] is about to reach that level.
+    fn required_level(&self) -> u8 {
+        self.handler.level().max(WORKING)
+    }
+
     fn introduction(&self) -> NodeIntroduction {
         let identity = self.credentials().identity;
         NodeIntroduction {
             cluster: identity.cluster,
             recoveries: identity.recoveries,
-            level: self.handler.level(),
+            level: self.required_level(),
             address: self.advertised(),
             incarnation: self.incarnation,
             proof: lock(&self.proof).clone(),

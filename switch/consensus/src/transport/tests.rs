@@ -13,7 +13,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use vswitch_proto::command::{NodeInfo, Role};
 use vswitch_proto::id::{ClusterId, RequestId};
-use vswitch_proto::stored::{Levels, NEWEST, OLDEST};
+use vswitch_proto::stored::{Levels, NEWEST, OLDEST, WORKING};
 use vswitch_state::shared::testing::{self, Fleet};
 
 use super::tls::Clock;
@@ -78,6 +78,8 @@ impl Handler for Echo {
     fn acknowledged(&self, _: NodeId) -> Option<LogPosition> {
         None
     }
+
+    fn refused_version(&self, _: NodeId, _: &Hello) {}
 
     fn refused_duplicate(&self, _: NodeId, _: SocketAddr, refusal: &Refusal) {
         self.refused_duplicate.lock().unwrap().push(refusal.clone());
@@ -372,7 +374,7 @@ async fn refusal_of_another_version_names_both() {
     });
     let error = a.transport.call(NodeId(3), digest(1), LONG).await.unwrap_err().to_string();
     let levels = format!("levels {} to {}", NEXT.oldest, NEXT.newest);
-    for part in ["9.9.9", &levels, env!("CARGO_PKG_VERSION"), "level 6"] {
+    for part in ["9.9.9", &levels, env!("CARGO_PKG_VERSION"), &format!("level {WORKING}")] {
         assert!(error.contains(part), "{error}");
     }
     server.await.unwrap();
@@ -487,44 +489,14 @@ async fn undeliverable_message_is_dropped_and_counted() {
     assert!(a.transport.counters().dropped.load(Ordering::Relaxed) as usize >= QUEUE_MAX - 1);
 }
 
-/// Protocol levels of the last version that expects a keepalive every second.
-const BEFORE_PINGS: Levels = Levels::new(OLDEST, 14);
-
 #[tokio::test]
-async fn older_client_gets_keepalives_and_no_pongs() {
+async fn old_client_is_refused_although_it_supports_the_level_of_the_cluster() {
     let authority = authority();
     let a = host(identity(&authority, 1)).await;
     let config = Credentials::new(Arc::new(identity(&authority, 2)), &clock()).unwrap().client;
     let mut stream = tls(&a, config).await.unwrap();
-    introduce(&mut stream, BEFORE_PINGS, &introduction()).await.unwrap();
-    for _ in 0..6 {
-        frame::write(&mut stream, &encode(&ClientFrame::Alive)).await.unwrap();
-        frame::flush(&mut stream).await.unwrap();
-        assert_eq!(decode(&frame::read(&mut stream, 256, LONG).await.unwrap()), Some(ServerFrame::Alive));
-    }
-}
-
-#[tokio::test]
-async fn older_server_gets_keepalives() {
-    let authority = authority();
-    let a = host(identity(&authority, 1)).await;
-    let older = Credentials::new(Arc::new(identity(&authority, 2)), &clock()).unwrap();
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-    a.transport.set_addresses(HashMap::from([(NodeId(2), listener.local_addr().unwrap())]));
-    a.transport.send(heartbeat(2));
-    let (tcp, _) = listener.accept().await.unwrap();
-    let mut stream = tokio_rustls::TlsAcceptor::from(older.server).accept(tcp).await.unwrap();
-    let incarnation = Incarnation { starts: 1, nonce: [2; 16], log_at_start: LogPosition::default() };
-    let hello = Hello { levels: BEFORE_PINGS, version: "0.3.0".into() };
-    frame::write(&mut stream, &hello.encode()).await.unwrap();
-    frame::write(&mut stream, &encode(&Verdict::WelcomeBy(incarnation))).await.unwrap();
-    let mut keepalives = 0;
-    while keepalives < 7 {
-        frame::write(&mut stream, &encode(&ServerFrame::Alive)).await.unwrap();
-        frame::flush(&mut stream).await.unwrap();
-        let bytes = frame::read(&mut stream, 4096, liveness::IDLE_PING_INTERVAL / 2).await.unwrap();
-        keepalives += usize::from(decode(&bytes) == Some(ClientFrame::Alive));
-    }
+    let verdict = introduce(&mut stream, Levels::new(OLDEST, WORKING - 1), &introduction()).await;
+    assert!(matches!(verdict, Some(Verdict::Refused(Refusal::Level { level: WORKING, .. }))), "{verdict:?}");
 }
 
 #[tokio::test]

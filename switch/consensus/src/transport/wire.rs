@@ -84,7 +84,7 @@ pub enum Introduction {
 pub struct NodeIntroduction {
     pub cluster: ClusterId,
     pub recoveries: u32,
-    /// The cluster's protocol level, as known to the sender.
+    /// The protocol level that the sender requires of its peers.
     pub level: u8,
     pub address: SocketAddr,
     pub incarnation: Incarnation,

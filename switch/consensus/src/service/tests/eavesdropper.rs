@@ -3,7 +3,7 @@
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
-use vswitch_proto::stored::{Levels, NEWEST, OLDEST};
+use vswitch_proto::stored::{Levels, NEWEST, OLDEST, WORKING};
 
 use super::*;
 use crate::identity::{Identity, PublicKey, new_key, node_of};
@@ -11,8 +11,7 @@ use crate::join_proof::{Channel, Side};
 use crate::transport::frame;
 use crate::transport::tls::{self, Credentials};
 use crate::transport::wire::{
-    Applicant, ClientFrame, Hello, Introduction, Join, Joined, PROVED_JOINS, Response, ServerFrame, Verdict,
-    decode, encode,
+    Applicant, ClientFrame, Hello, Introduction, Join, Joined, Response, ServerFrame, Verdict, decode, encode,
 };
 
 /// Host that uses a learner's data directory to respond to joining hosts.
@@ -45,7 +44,9 @@ impl Eavesdropper {
         let mut bytes = frame::read(&mut stream, 4096, LONG).await.unwrap();
         say(&mut stream, &Hello { levels, ..Hello::own() }.encode()).await;
         bytes.extend(frame::read(&mut stream, 4096, LONG).await.unwrap());
-        say(&mut stream, &encode(&Verdict::Welcome)).await;
+        // The host may have closed the connection already.
+        _ = frame::write(&mut stream, &encode(&Verdict::Welcome)).await;
+        _ = frame::flush(&mut stream).await;
         let call = frame::read(&mut stream, 4096, LONG).await.unwrap_or_default();
         let request = match decode(&call) {
             Some(ClientFrame::Call { request, .. }) => Some(request),
@@ -181,10 +182,10 @@ async fn joiner_reveals_no_token_and_trusts_only_voters() {
         advertise_addr: None,
     };
 
-    let former = Levels::new(OLDEST, PROVED_JOINS - 1);
+    let former = Levels::new(OLDEST, WORKING - 1);
     let (refused, told) = tokio::join!(fresh.join(&request, None), trap.listen(former));
     let refused = refused.unwrap_err().to_string();
-    assert!(refused.contains("would reveal the join token"), "{refused}");
+    assert!(refused.contains("upgrade the older node"), "{refused}");
     assert_eq!(told.request, None);
 
     // The learner tries to admit the host to a cluster that the learner created and would lead.

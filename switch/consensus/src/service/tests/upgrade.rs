@@ -1,35 +1,78 @@
-//! Tests of current nodes in a cluster that stays at an older protocol level to allow downgrades.
+//! Tests of nodes whose version is older than the previous release.
 
-use vswitch_proto::api::{ProblemArea, Severity};
-use vswitch_proto::stored::NEWEST;
-use vswitch_state::shared::Shared;
+use tokio::net::{TcpListener, TcpStream};
+use tokio_rustls::{TlsAcceptor, TlsConnector};
+use vswitch_proto::stored::{Levels, OLDEST, WORKING};
 
 use super::*;
+use crate::identity::{Identity, dns_name};
+use crate::transport::frame;
+use crate::transport::tls::Credentials;
+use crate::transport::wire::{Hello, Introduction, Verdict, decode, encode};
 
-#[tokio::test(flavor = "multi_thread")]
-async fn fields_of_a_new_level_are_sent_after_it_was_raised() {
-    // Nodes report their prefixes starting with protocol level 8.
-    let former = 7;
-    let mut hosts = vec![Host::new("host1").await];
-    let prefixes: Vec<IpNet> = vec!["10.0.0.0/24".parse().unwrap()];
-    hosts[0].set_prefixes(prefixes.clone());
-    let founded = hosts[0].create_cluster(Shared::new(), former, None).await.unwrap();
-    let second = Host::new("host2").await;
-    second.join(&join(&hosts[0], &founded.token), None).await.unwrap();
-    hosts.push(second);
-    voters(&hosts, 2).await;
+const TOO_OLD: &str = "node host2 runs vswitchd 0.5.0, which supports levels 6 to 16, and is too old for this cluster: upgrade its \
+    vswitchd";
 
-    let told = |host: &Host| host.state().node(NodeId(1)).unwrap().info.prefixes.clone();
-    hosts[0].problems().set(ProblemArea::Subnets, Some((Severity::Warning, "a route overlaps".into())));
-    eventually("the other node shows the problem", async || {
-        let health = hosts[1].health().await;
-        health.is_ok_and(|health| format!("{health:?}").contains("a route overlaps"))
+fn old_hello() -> Vec<u8> {
+    Hello { levels: Levels::new(OLDEST, WORKING - 1), version: "0.5.0".into() }.encode()
+}
+
+/// Stops a host, and returns its credentials.
+async fn take_over(host: &mut Host) -> Credentials {
+    host.stop().await;
+    let identity = Identity::load(&host.config.dir).unwrap().unwrap();
+    Credentials::new(Arc::new(identity), &host.config.clock).unwrap()
+}
+
+/// Waits until the health report names the old version, and checks that it gives no advice that would lose the node's data.
+async fn wait_for_advice(host: &Host) {
+    eventually("the advice to upgrade", async || {
+        let problems = host.health().await.unwrap().problems;
+        let is_harmful = |line: &String| line.contains("node rm") || line.contains("recover");
+        problems.iter().any(|line| line == TOO_OLD) && !problems.iter().any(is_harmful)
     })
     .await;
-    hosts[1].network("n1").await.unwrap();
-    assert_eq!((hosts[1].state().level(), told(&hosts[1])), (former, Vec::new()));
+}
 
-    hosts[1].raise_level().await.unwrap();
-    eventually("the prefixes are known", async || told(&hosts[1]) == prefixes).await;
-    assert_eq!(hosts[0].state().level(), NEWEST);
+#[tokio::test(flavor = "multi_thread")]
+async fn old_voter_is_not_dialed_and_is_named_until_it_is_upgraded() {
+    let mut hosts = cluster(2).await;
+    let acceptor = TlsAcceptor::from(take_over(&mut hosts[1]).await.server);
+    let listener = TcpListener::bind(hosts[1].address()).await.unwrap();
+    let answer_as_old_version = async {
+        loop {
+            let (tcp, _) = listener.accept().await.unwrap();
+            let Ok(mut stream) = acceptor.accept(tcp).await else { continue };
+            _ = frame::write(&mut stream, &old_hello()).await;
+            _ = frame::flush(&mut stream).await;
+            while frame::read(&mut stream, 4096, LONG).await.is_ok() {}
+        }
+    };
+    tokio::select! {
+        () = answer_as_old_version => {}
+        () = wait_for_advice(&hosts[0]) => {}
+    }
+
+    drop(listener);
+    hosts[1].start().await;
+    wait_until_healthy(&hosts).await;
+}
+
+/// A node behind NAT cannot be dialed, so only its own connections show its version.
+#[tokio::test(flavor = "multi_thread")]
+async fn old_node_that_connects_is_refused_and_named() {
+    let mut hosts = cluster(3).await;
+    let credentials = take_over(&mut hosts[1]).await;
+    let name = dns_name(credentials.identity.cluster, NodeId(1)).try_into().unwrap();
+    let tcp = TcpStream::connect(hosts[0].address()).await.unwrap();
+    let mut stream = TlsConnector::from(credentials.client).connect(name, tcp).await.unwrap();
+
+    frame::write(&mut stream, &old_hello()).await.unwrap();
+    frame::write(&mut stream, &encode(&Introduction::Probe)).await.unwrap();
+    frame::flush(&mut stream).await.unwrap();
+    frame::read(&mut stream, 4096, LONG).await.unwrap();
+    let verdict = decode(&frame::read(&mut stream, 4096, LONG).await.unwrap());
+    assert!(matches!(verdict, Some(Verdict::Refused(Refusal::Level { level: WORKING, .. }))), "{verdict:?}");
+
+    wait_for_advice(&hosts[0]).await;
 }
