@@ -7,7 +7,8 @@ use std::fs;
 
 use anyhow::ensure;
 use serde_json::{Map, Value, json};
-use vswitch_proto::api::ClusterHash;
+use vswitch_proto::api::{ClusterHash, ClusterLevels};
+use vswitch_proto::stored::WORKING;
 use vswitch_tests::lab::DATA_DIR;
 use vswitch_tests::wait::eventually;
 use vswitch_tests::{Cluster, Lab};
@@ -107,6 +108,7 @@ fn check_cluster(cluster: &Cluster, nodes: &[usize]) {
         ensure!(digests.iter().all(|digest| digest.is_some() && *digest == digests[0]), "{hash:?}");
         Ok(())
     });
+    assert_eq!(first.http("GET", "/v1/cluster/upgrade", "").parsed::<ClusterLevels>().level, WORKING);
     nodes.iter().for_each(|&index| check_view(cluster, index));
 }
 

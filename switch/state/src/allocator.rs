@@ -42,6 +42,8 @@
 //! Only a borrowed address can be on two interfaces. Port security then drops the borrower's frames on every node that knows the
 //! other lease, and the borrower's node [detaches](crate::View::granted) the endpoint as soon as it learns of that lease.
 //! Protocol level 14 has stricter rules, which `level14` describes.
+//!
+//! Below the [`WORKING`] protocol level, the cluster applies other rules, so the allocator neither assigns nor releases anything.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -50,6 +52,7 @@ use std::time::Duration;
 use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_proto::command::{Addresses, Attachment, SharedChange};
 use vswitch_proto::id::{EndpointId, NetworkId};
+use vswitch_proto::stored::WORKING;
 
 use crate::shared::SharedApplied;
 use crate::{Endpoint, Rejected, Snapshot, State, View};
@@ -165,6 +168,12 @@ fn with_book<T>(node: &impl Node, work: impl FnOnce(&mut Book, View<'_>) -> T) -
     let mut book = node.allocator().book();
     let seen = node.recorded();
     if seen.node.is_some() { Some(work(&mut book, seen.view())) } else { None }
+}
+
+/// Whether the node is in a cluster whose leader has yet to raise an old protocol level.
+fn awaits_migration(node: &impl Node) -> bool {
+    let seen = node.recorded();
+    seen.node.is_some() && seen.shared.level() < WORKING
 }
 
 /// Whether the node has had no leader for [`LEADERLESS_TIMEOUT`]. The time counts from the first call that found none.

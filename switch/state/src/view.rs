@@ -82,9 +82,9 @@ impl Snapshot {
     }
 
     /// Returns the highest [protocol level](vswitch_proto::stored) that this node may write to its local state. In a cluster,
-    /// this is the cluster's level.
+    /// this is the level that every node must support.
     pub fn level(&self) -> u8 {
-        if self.node.is_some() { self.shared.level() } else { stored::newest() }
+        if self.node.is_some() { self.shared.level().max(stored::WORKING) } else { stored::newest() }
     }
 }
 

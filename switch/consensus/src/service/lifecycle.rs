@@ -28,7 +28,7 @@ use super::lost_changes::{self, WITNESSES};
 use super::member::{Member, TransportSlot};
 use super::snapshot::{self, SnapshotFileError};
 use super::{
-    ClusterHandle, Config, ELECTION_TICKS, damage, discovery, maintenance, outages, own_cluster,
+    ClusterHandle, Config, ELECTION_TICKS, damage, discovery, maintenance, migrate, outages, own_cluster,
     reachability, reconcile_members,
 };
 use crate::group::{Group, Settings};
@@ -165,6 +165,7 @@ impl RunningMember {
             vitals().watch("a cluster task", reconcile_members::publish_changes(member.clone(), revision)),
         );
         tasks.spawn(vitals().watch("a cluster task", reconcile_members::run(member.clone())));
+        tasks.spawn(vitals().watch("a cluster task", migrate::run(member.clone())));
         tasks.spawn(vitals().watch("a cluster task", maintenance::run(member.clone())));
         tasks.spawn(vitals().watch("a cluster task", discovery::run(member.clone())));
         tasks.spawn(vitals().watch("a cluster task", watch_reachability));
@@ -352,7 +353,7 @@ impl ClusterHandle {
                 }
                 None => Shared::new(),
             };
-            return self.create_cluster(state, newest(), chosen).await;
+            return self.create_cluster(state, chosen).await;
         };
 
         let identity = member.identity();
@@ -397,7 +398,7 @@ impl ClusterHandle {
     }
 
     async fn create_for_network(&self) -> Result<(), ClusterError> {
-        match self.create_cluster(Shared::new(), newest(), None).await {
+        match self.create_cluster(Shared::new(), None).await {
             Ok(_) => {
                 tracing::warn!(
                     "created a single-node cluster for an overlay network: see `vswitchctl cluster init` to let other nodes \
@@ -419,13 +420,12 @@ impl ClusterHandle {
         bytes: &[u8],
         chosen: Option<OwnAddress>,
     ) -> Result<ClusterFounded, ClusterError> {
-        self.create_cluster(snapshot::read(bytes)?.state, newest(), chosen).await
+        self.create_cluster(snapshot::read(bytes)?.state, chosen).await
     }
 
-    pub(super) async fn create_cluster(
+    async fn create_cluster(
         &self,
         mut state: Shared,
-        level: u8,
         chosen: Option<OwnAddress>,
     ) -> Result<ClusterFounded, ClusterError> {
         let _membership_lock = self.0.membership_lock.lock().await;
@@ -443,7 +443,7 @@ impl ClusterHandle {
 
         let node = snapshot::reduce(&mut state, None, &info, authority.certificate(), now_ms)
             .map_err(SnapshotFileError::Misfit)?;
-        let raise = SharedChange::RaiseLevel { level };
+        let raise = SharedChange::RaiseLevel { level: newest() };
         snapshot::apply(&mut state, node, raise, now_ms).map_err(SnapshotFileError::Misfit)?;
 
         let (key, public_key) = new_key()?;

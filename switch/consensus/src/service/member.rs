@@ -201,13 +201,15 @@ impl Member {
         change: SharedChange,
         request: RequestId,
     ) -> Result<SharedApplied, ClusterError> {
+        let deadline = Instant::now() + self.config.timeout;
+        self.wait_for_migration(&change, deadline).await?;
+
         let needed = change.level();
         let allowed = self.state().level();
         if needed > allowed {
             return Err(NotProposed::Level { needed, allowed }.into());
         }
 
-        let deadline = Instant::now() + self.config.timeout;
         // Record the request before waiting, because the client may disconnect.
         let at = self.open_requests.asked_at(request, self.state().requests());
         let outcome = self.propose_until(deadline, &change, RequestStamp { request, at }).await;
@@ -330,7 +332,7 @@ impl Member {
     }
 
     /// Waits before the next attempt. Returns an error if the deadline is too close or the cluster has rejected this node.
-    async fn pause(&self, deadline: Instant, effect: Effect) -> Result<(), ClusterError> {
+    pub(super) async fn pause(&self, deadline: Instant, effect: Effect) -> Result<(), ClusterError> {
         if let Some(refusal) = self.fenced() {
             return Err(ClusterError::Fenced(refusal));
         }

@@ -70,6 +70,7 @@ mod lost_changes;
 mod maintenance;
 mod manage;
 mod member;
+mod migrate;
 mod node_report;
 mod outages;
 mod own_cluster;

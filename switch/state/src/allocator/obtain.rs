@@ -8,7 +8,9 @@ use vswitch_proto::command::{Addresses, Reserve, SharedChange};
 use super::book::Release;
 use super::choice::{self, Quorum, Requester};
 use super::settle::{find_claims, release};
-use super::{Held, Node, POLL_INTERVAL, error, is_cut_off, level14, with_book};
+use super::{
+    Held, LEADERLESS_TIMEOUT, Node, POLL_INTERVAL, awaits_migration, error, is_cut_off, level14, with_book,
+};
 use crate::shared::{SPARES_LEVEL, SharedApplied};
 
 /// Maximum number of addresses that are tried for one container on a LAN.
@@ -26,11 +28,25 @@ pub async fn obtain(
 ) -> Result<Leased, Error> {
     let network = request.attachment.network;
     node.check_may_assign(&network)?;
+    wait_for_migration(node).await?;
     let leased = lease_or_borrow(node, request, before, requester).await?;
 
     // While the request waited for a leader, the node may have found that it is behind NAT.
     node.check_may_assign(&network)?;
     Ok(leased)
+}
+
+async fn wait_for_migration(node: &impl Node) -> Result<(), Error> {
+    let until = node.now() + LEADERLESS_TIMEOUT;
+    while awaits_migration(node) {
+        if node.now() >= until {
+            let message = "the cluster assigns no addresses until its upgrade is complete: upgrade and start a majority of the \
+                voters, then run `vswitchctl cluster upgrade --commit`";
+            return Err(error(ErrorKind::NoQuorum, message));
+        }
+        node.sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
 }
 
 async fn lease_or_borrow(

@@ -10,7 +10,7 @@ use vswitch_proto::command::SharedChange;
 use vswitch_proto::id::EndpointId;
 
 use super::book::{Book, Release, Stage};
-use super::{Node, error, in_time, is_cut_off, level14, obtain, with_book};
+use super::{Node, awaits_migration, error, in_time, is_cut_off, late, level14, obtain, with_book};
 use crate::claims::{self, has_wrong_lease, replacement};
 use crate::shared::SPARES_LEVEL;
 use crate::{Rejected, View};
@@ -53,6 +53,10 @@ pub async fn settle_soon(node: &impl Node) {
 }
 
 async fn settle(node: &impl Node) -> Result<(), Error> {
+    if awaits_migration(node) {
+        return Err(late());
+    }
+
     let _turn = node.allocator().turn.lock().await;
     if let Some(unwanted) = with_book(node, unwanted_spares)
         && !unwanted.is_empty()

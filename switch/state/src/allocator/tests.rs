@@ -1,4 +1,4 @@
-//! Seeded simulations of the allocator, through partitions, crashes, power cuts, removals and the move from level 14 to 15.
+//! Seeded simulations of the allocator, through partitions, crashes, power cuts and removals.
 //! `LEASE_SEEDS` sets the number of seeds or a range such as `5..6`, and `LEASE_TRACE=1` prints every change.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -8,8 +8,8 @@ use vswitch_proto::id::{MacAddr, NodeId};
 
 use super::*;
 use crate::Shared;
+use crate::shared::Spare;
 use crate::shared::testing::into;
-use crate::shared::{IDLE_LEVEL, SPARES_LEVEL, Spare};
 use simulation::{Key, Simulation, Status};
 
 mod host;
@@ -86,9 +86,8 @@ fn start_and_check(simulation: &mut Simulation, key: Key) {
 fn step(simulation: &mut Simulation, is_small: bool) {
     let key = (simulation.below(3), simulation.below(6) as u8);
     let is_stopped = simulation.status(key).is_none_or(|status| matches!(status, Status::Stopped(_)));
-    let has_idle_level = simulation.shared().level() >= IDLE_LEVEL;
     match simulation.below(100) {
-        0..4 if is_stopped && is_small && has_idle_level => start_and_check(simulation, key),
+        0..4 if is_stopped && is_small => start_and_check(simulation, key),
         0..70 => {
             if simulation.status(key).is_none() || is_stopped && simulation.below(2) == 0 {
                 create_any(simulation, key, simulation.below(2) == 0);
@@ -99,12 +98,6 @@ fn step(simulation: &mut Simulation, is_small: bool) {
         85..95 => simulation.restart_daemon(key.0, simulation.below(8)),
         95..98 => simulation.cut_power(key.0),
         98 if key.0 > 0 => simulation.rejoin(key.0),
-        99 if !has_idle_level => {
-            // An upgrade needs all nodes, so none of their proposals is still on its way.
-            let mut world = simulation.world.borrow_mut();
-            world.proposals.retain(|proposal| !proposal.is_delayed);
-            _ = world.commit(NodeId(1), SharedChange::RaiseLevel { level: IDLE_LEVEL });
-        }
         _ => {}
     }
     simulation.run(simulation.below(30));
@@ -134,9 +127,9 @@ fn finish(simulation: &mut Simulation) {
     assert_eq!(simulation.shared().leases().count(), 0);
 }
 
-fn run(seed: u64, level: u8, skips_storing: bool) -> usize {
-    let is_small = level >= IDLE_LEVEL && seed.is_multiple_of(2);
-    let mut simulation = Simulation::new(seed, 3, level, if is_small { SMALL } else { LARGE });
+fn run(seed: u64, skips_storing: bool) -> usize {
+    let is_small = seed.is_multiple_of(2);
+    let mut simulation = Simulation::new(seed, 3, WORKING, if is_small { SMALL } else { LARGE });
     simulation.world.borrow_mut().skips_storing = skips_storing;
     // One host keeps an older Docker.
     (0..3).filter(|host| *host != seed as usize % 3).for_each(|host| simulation.upgrade_docker(host));
@@ -147,18 +140,34 @@ fn run(seed: u64, level: u8, skips_storing: bool) -> usize {
 
 #[test]
 fn addresses_stay_with_their_node_and_are_never_shared() {
-    let lost: Vec<usize> = seeds(8).map(|seed| run(seed, IDLE_LEVEL, false)).collect();
+    let lost: Vec<usize> = seeds(8).map(|seed| run(seed, false)).collect();
     assert!(lost.iter().sum::<usize>() > lost.len() / 2, "too few addresses were lost: {lost:?}");
 }
 
 #[test]
-fn no_address_is_held_twice_at_level_14_or_during_the_upgrade() {
-    seeds(8).for_each(|seed| _ = run(seed, SPARES_LEVEL, false));
+fn nothing_is_assigned_until_an_old_cluster_is_migrated() {
+    for level in [6, 12, 14, 16] {
+        let mut simulation = Simulation::new(0, 3, level, LARGE);
+        let key = (1, 0);
+        let requests = simulation.shared().requests();
+        create_any(&mut simulation, key, false);
+        simulation.toggle(key);
+        simulation.run(100);
+        assert!(matches!(simulation.status(key), Some(Status::Stopped(_))), "level {level}");
+        assert_eq!(simulation.shared().requests(), requests, "level {level}");
+
+        // A waiting request succeeds.
+        simulation.toggle(key);
+        simulation.run(10);
+        _ = simulation.world.borrow_mut().commit(NodeId(1), SharedChange::RaiseLevel { level: WORKING });
+        simulation.calm_down();
+        assert_eq!(simulation.running_on(1), [key], "level {level}");
+    }
 }
 
 #[test]
 fn the_simulation_detects_a_release_that_is_not_stored_first() {
-    let failure = (0..300).find_map(|seed| catch_unwind(|| run(seed, SPARES_LEVEL, true)).err()).unwrap();
+    let failure = (0..300).find_map(|seed| catch_unwind(|| run(seed, true)).err()).unwrap();
     assert!(
         failure.downcast_ref::<String>().is_some_and(|message| message.starts_with("two interfaces have"))
     );
@@ -167,7 +176,7 @@ fn the_simulation_detects_a_release_that_is_not_stored_first() {
 #[test]
 fn a_waiting_request_borrows_nothing_once_its_node_is_behind_nat() {
     for (is_docker, is_behind_nat) in [(false, false), (false, true), (true, false), (true, true)] {
-        let mut simulation = Simulation::new(0, 3, IDLE_LEVEL, LARGE);
+        let mut simulation = Simulation::new(0, 3, WORKING, LARGE);
         let [first, second] = [(1, 0), (1, 1)];
         simulation.create(first, is_docker, |_| ());
         simulation.create(second, is_docker, |_| ());
@@ -189,7 +198,7 @@ fn a_waiting_request_borrows_nothing_once_its_node_is_behind_nat() {
 #[test]
 fn containers_return_when_their_host_boots_without_a_quorum() {
     for seed in seeds(60) {
-        let mut simulation = Simulation::new(seed, 3, IDLE_LEVEL, [SMALL, LARGE][seed as usize % 2]);
+        let mut simulation = Simulation::new(seed, 3, WORKING, [SMALL, LARGE][seed as usize % 2]);
         if seed % 3 == 0 {
             simulation.upgrade_docker(1);
         }
@@ -241,7 +250,7 @@ fn containers_return_when_their_host_boots_without_a_quorum() {
 
 #[test]
 fn docker_containers_keep_their_addresses_as_on_a_bridge() {
-    let (mut simulation, keys) = (Simulation::new(0, 3, IDLE_LEVEL, LARGE), [(1, 0), (1, 1), (1, 2)]);
+    let (mut simulation, keys) = (Simulation::new(0, 3, WORKING, LARGE), [(1, 0), (1, 1), (1, 2)]);
     let mut toggle = |numbers: &[usize], ticks| -> Vec<Option<u8>> {
         for key in numbers.iter().map(|number| keys[*number]) {
             simulation.status(key).is_none().then(|| simulation.create(key, true, |_| ()));
@@ -265,7 +274,7 @@ fn docker_containers_keep_their_addresses_as_on_a_bridge() {
 #[test]
 fn named_docker_containers_keep_their_addresses_in_any_order() {
     for seed in seeds(8) {
-        let mut simulation = Simulation::new(seed, 3, IDLE_LEVEL, [SMALL, LARGE][seed as usize % 2]);
+        let mut simulation = Simulation::new(seed, 3, WORKING, [SMALL, LARGE][seed as usize % 2]);
         simulation.upgrade_docker(1);
         let keys: Vec<Key> = (0..10).map(|number| (1, number)).collect();
         for key in &keys {
@@ -304,7 +313,7 @@ fn named_docker_containers_keep_their_addresses_in_any_order() {
 #[test]
 fn a_new_docker_container_displaces_only_one_stopped_container() {
     for restarts_daemon in [false, true] {
-        let mut simulation = Simulation::new(0, 3, IDLE_LEVEL, LARGE);
+        let mut simulation = Simulation::new(0, 3, WORKING, LARGE);
         simulation.upgrade_docker(1);
         let keys: Vec<Key> = (0..5).map(|number| (1, number)).collect();
         for key in &keys {
@@ -332,7 +341,7 @@ fn a_new_docker_container_displaces_only_one_stopped_container() {
 
 #[test]
 fn a_fixed_ipv6_address_can_move_to_another_named_docker_container() {
-    let mut simulation = Simulation::new(0, 3, IDLE_LEVEL, LARGE);
+    let mut simulation = Simulation::new(0, 3, WORKING, LARGE);
     simulation.upgrade_docker(1);
     let keys = [(1, 0), (1, 1)];
     let fixed = Ipv6Addr::new(0xfd09, 0, 0, 0, 0, 0, 0, 0x66);
@@ -351,7 +360,7 @@ fn a_fixed_ipv6_address_can_move_to_another_named_docker_container() {
 
 #[test]
 fn a_restart_does_not_take_the_address_of_a_docker_container_that_was_just_removed() {
-    let (mut simulation, keys) = (Simulation::new(0, 3, IDLE_LEVEL, LARGE), [(1, 0), (1, 1)]);
+    let (mut simulation, keys) = (Simulation::new(0, 3, WORKING, LARGE), [(1, 0), (1, 1)]);
     for key in keys {
         simulation.create(key, true, |_| ());
         simulation.toggle_all(&[key]);
@@ -366,7 +375,7 @@ fn a_restart_does_not_take_the_address_of_a_docker_container_that_was_just_remov
 
 #[test]
 fn every_one_of_many_nodes_can_start_a_container_without_a_quorum() {
-    let mut simulation = Simulation::new(0, 50, IDLE_LEVEL, "10.9.0.0/24");
+    let mut simulation = Simulation::new(0, 50, WORKING, "10.9.0.0/24");
     // The first node is the only voter, which needs no spares. The next ones keep theirs after their containers have stopped.
     let keys = |number| (1..50).map(|host| (host, number)).collect::<Vec<Key>>();
     for key in keys(0) {
@@ -391,7 +400,7 @@ fn every_one_of_many_nodes_can_start_a_container_without_a_quorum() {
 #[test]
 fn spares_come_from_the_top_of_networks_that_have_room() {
     let spares = |subnet| {
-        let mut simulation = Simulation::new(0, 3, IDLE_LEVEL, subnet);
+        let mut simulation = Simulation::new(0, 3, WORKING, subnet);
         simulation.create((1, 0), false, |_| ());
         simulation.toggle_all(&[(1, 0)]);
         simulation.calm_down();
@@ -412,7 +421,7 @@ fn spares_come_from_the_top_of_networks_that_have_room() {
 
 #[test]
 fn idle_addresses_do_not_pile_up() {
-    let (mut simulation, key) = (Simulation::new(0, 3, IDLE_LEVEL, "10.9.0.0/16"), (1, 0));
+    let (mut simulation, key) = (Simulation::new(0, 3, WORKING, "10.9.0.0/16"), (1, 0));
     for _ in 0..50 {
         simulation.create(key, false, |_| ());
         simulation.toggle_all(&[key]);

@@ -18,7 +18,6 @@ use vswitch_proto::id::{ContainerId, Name, NodeId};
 use super::super::docker::{self, Plugin, is_leased};
 use super::super::*;
 use crate::Shared;
-use crate::shared::IDLE_LEVEL;
 use crate::shared::testing::Fleet;
 use crate::testing::Lab;
 
@@ -254,13 +253,11 @@ impl Host {
                 };
                 let new = docker::request(self, self, request).await?;
                 let address = new.addresses.ips().find(|ip| ip.is_ipv6() == is_ipv6).unwrap();
-                if self.recorded().level() >= IDLE_LEVEL {
-                    self.apply(DockerChange::SetFixed {
-                        network: network.id,
-                        address,
-                        is_fixed: wanted.is_some(),
-                    })?;
-                }
+                self.apply(DockerChange::SetFixed {
+                    network: network.id,
+                    address,
+                    is_fixed: wanted.is_some(),
+                })?;
                 given.push(address);
             }
             let reservation =

@@ -12,7 +12,6 @@ use vswitch_proto::id::{ContainerId, NetworkId, NodeId};
 use super::super::*;
 use super::host::{Host, Machine, Spec, World};
 use crate::claims::{claims, unrecorded};
-use crate::shared::IDLE_LEVEL;
 use crate::shared::testing::{Fleet, info, into};
 use crate::testing::{Lab, id32, pool};
 
@@ -301,8 +300,7 @@ impl Simulation {
         panic!("the cluster does not settle");
     }
 
-    /// Checks that no granted lease was lost, and that no address would be on two interfaces if all nodes caught up now. At level 14,
-    /// that holds even if they do not.
+    /// Checks that no granted lease was lost, and that no address would be on two interfaces if all nodes caught up now.
     fn check(&mut self) {
         let changes = self.world.borrow().history.len() + self.world.borrow().local_changes;
         if std::mem::replace(&mut self.checked, changes) == changes {
@@ -311,10 +309,7 @@ impl Simulation {
         let (latest, mut attached) = (self.shared(), BTreeSet::new());
         for host in &self.hosts {
             let seen = host.recorded();
-            let view = View {
-                shared: if latest.level() < IDLE_LEVEL { &seen.shared } else { &latest },
-                ..seen.view()
-            };
+            let view = View { shared: &latest, ..seen.view() };
             let borrowed: Vec<_> =
                 view.local.endpoints().filter_map(|endpoint| unrecorded(view, &endpoint.id)).collect();
             let shared = &view.shared.anticipate(view.me, &borrowed, |id| view.local.uses_lease(id));
