@@ -8,7 +8,6 @@ use vswitch_proto::command::{Command, DockerChange, Protocol, PublishedPort};
 use vswitch_proto::id::NodeId;
 
 use super::*;
-use crate::shared::IDLE_LEVEL;
 use crate::shared::testing::into;
 use crate::testing::cluster_node::{ClusterNode, ME, NodeStep, node_step, take};
 use crate::testing::{pool, to};
@@ -197,7 +196,6 @@ proptest! {
     #[test]
     fn following_the_changes_finds_the_claims_of_a_full_search(
         steps in prop::collection::vec((node_change(), any::<bool>(), any::<u8>(), prop::option::weighted(0.1, any::<u8>())), 1..60),
-        raised_at in 0..60usize,
     ) {
         let mut node = ClusterNode::new();
         let bridge = node.lab.named("bridge");
@@ -209,11 +207,8 @@ proptest! {
 
         let mut unsettled = Unsettled::default();
         let mut down_inside = Arc::default();
-        for (index, (change, is_checked, held, down)) in steps.into_iter().enumerate() {
+        for (change, is_checked, held, down) in steps {
             apply(&mut node, &networks, &change);
-            if index == raised_at {
-                node.fleet.apply(NodeId(1), SharedChange::RaiseLevel { level: IDLE_LEVEL }).unwrap();
-            }
             if let Some(down) = down {
                 down_inside = Arc::new(some_leases(&node, down).collect::<BTreeSet<_>>());
             }

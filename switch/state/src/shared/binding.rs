@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use vswitch_proto::id::{Name, NetworkId, NodeId};
 
-use super::{BINDINGS_MAX, COPIED_HOSTS, Network, Rejected, Shared, SharedApplied};
+use super::{BINDINGS_MAX, Network, Rejected, Shared, SharedApplied};
 
 /// Record that a Docker network on one node uses an overlay network.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,18 +33,6 @@ impl Shared {
 
     pub fn binding(&self, docker: NetworkId, node: NodeId) -> Option<&Binding> {
         self.bindings.get(&(docker, node)).map(Arc::as_ref)
-    }
-
-    /// Checks that no other node has a Docker network with this ID. The check applies only below protocol level `COPIED_HOSTS`.
-    fn check_docker_id(&self, docker: &NetworkId, node: NodeId) -> Result<(), Rejected> {
-        if self.level() < COPIED_HOSTS
-            && let Some(first) = self.bindings.first_from(&(*docker, NodeId(0)))
-            && first.docker == *docker
-            && first.node != node
-        {
-            return Err(Rejected::IdTaken(docker.to_string()));
-        }
-        Ok(())
     }
 
     /// Records that a Docker network on a node uses an overlay network, or updates that record. If `binding` has no Docker
@@ -101,6 +89,7 @@ impl Shared {
 #[cfg(test)]
 mod tests {
     use vswitch_proto::command::SharedChange;
+    use vswitch_proto::stored::WORKING;
 
     use super::super::testing::Fleet;
     use super::*;
@@ -150,7 +139,7 @@ mod tests {
         let blue = fleet.create("blue", |_| ()).unwrap();
         fleet.apply(ONE, bind(blue, 0xd1, Some("blue"))).unwrap();
         assert!(fleet.apply(TWO, bind(blue, 0xd1, None)).is_err(), "former versions would refuse it");
-        fleet.apply(ONE, SharedChange::RaiseLevel { level: COPIED_HOSTS }).unwrap();
+        fleet.apply(ONE, SharedChange::RaiseLevel { level: WORKING }).unwrap();
         fleet.apply(TWO, bind(blue, 0xd1, None)).unwrap();
         assert_eq!(Shared::from_bytes(&fleet.shared.to_bytes()).unwrap(), fleet.shared);
         let unbind = SharedChange::Unbind { docker: vec![NetworkId([0xd1; 32])] };

@@ -10,8 +10,6 @@ use vswitch_proto::id::{EndpointId, NetworkId, NodeId};
 use super::super::ledger::{Grant, Search};
 use super::{LEASES_MAX, Network, Rejected, Shared, SharedApplied, Spare};
 
-/// Lowest protocol level at which addresses stay with their node, and requests take spares without asking their node.
-pub const IDLE_LEVEL: u8 = 15;
 /// Maximum number of idle addresses of one node in one network. The oldest are released first.
 const IDLE_PER_NODE: usize = 1024;
 
@@ -41,13 +39,13 @@ impl Spare {
 impl Shared {
     /// Whether the addresses of a network's stopped containers stay with their nodes.
     pub fn keeps_addresses(&self, network: &NetworkId) -> bool {
-        self.level >= IDLE_LEVEL && self.network(network).is_some_and(|n| n.kind == NetworkKind::Addressed)
+        self.network(network).is_some_and(|n| n.kind == NetworkKind::Addressed)
     }
 
     /// Whether a node may connect new containers to a network without a quorum, because they need no IP address. The other end of a
     /// wire ignores such a container until the cluster has granted its lease.
     pub fn needs_no_spares(&self, network: &NetworkId) -> bool {
-        self.level >= IDLE_LEVEL && self.network(network).is_some_and(|n| !n.kind.has_addresses())
+        self.network(network).is_some_and(|n| !n.kind.has_addresses())
     }
 
     /// Returns the addresses that a node's lease or spare has once a request occupies it. Docker asks for a fixed IPv6 address only
@@ -55,7 +53,7 @@ impl Shared {
     pub(crate) fn combine(&self, node: NodeId, own: Addresses, request: &Reserve) -> Addresses {
         let wanted = &request.attachment;
         let is_mixed =
-            wanted.ipv4 == own.ipv4 && wanted.ipv6 != own.ipv6 && self.keeps_addresses(&wanted.network);
+            wanted.ipv4 == own.ipv4 && wanted.ipv6 != own.ipv6 && self.has_idle_addresses(&wanted.network);
         if is_mixed
             && let Some(ip) = wanted.ipv6
             && self.node_with(&wanted.network, ip).is_none_or(|other| other == node && request.is_fixed)
@@ -73,7 +71,7 @@ impl Shared {
     }
 
     pub(super) fn next_generation(&self, network: &NetworkId) -> u64 {
-        if self.keeps_addresses(network) { self.requests() } else { 0 }
+        if self.has_idle_addresses(network) { self.requests() } else { 0 }
     }
 
     pub(super) fn vacate(&mut self, node: NodeId, leases: &[(EndpointId, u64)]) -> SharedApplied {
@@ -89,7 +87,7 @@ impl Shared {
             let lease = Arc::clone(lease);
 
             self.take_back(&endpoint);
-            if self.keeps_addresses(&lease.network) && before - self.leases.len() <= room {
+            if self.has_idle_addresses(&lease.network) && before - self.leases.len() <= room {
                 added.entry(lease.network).or_default().push(Spare {
                     last_user: Some(lease.container_name.clone()),
                     is_fixed: lease.is_fixed,
@@ -129,7 +127,7 @@ impl Shared {
             ledger.grant(network, &request.container, wanted, search, &|lease| self.holder(lease))
         };
 
-        if self.level < IDLE_LEVEL {
+        if self.protects_spares() {
             let grant = taking_up_to(None)?;
             self.check_not_spare(network, &grant.addresses)?;
             return Ok(grant);

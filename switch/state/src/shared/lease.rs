@@ -8,7 +8,7 @@ use vswitch_proto::id::{ContainerId, EndpointId, Name, NetworkId, NodeId};
 use super::super::ALIASES_MAX;
 use super::super::ledger::{Ledger, Member};
 use super::super::rejected::Holder;
-use super::{COPIED_HOSTS, LEASES_MAX, Network, Rejected, Service, Shared, SharedApplied};
+use super::{LEASES_MAX, Network, Rejected, Service, Shared, SharedApplied};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lease {
@@ -160,13 +160,7 @@ impl Shared {
         (container, node): (ContainerId, NodeId),
         except: Option<&EndpointId>,
     ) -> Result<(), Rejected> {
-        let found = if self.level() < COPIED_HOSTS {
-            self.lease_anywhere(&container, &network.id)
-        } else {
-            self.lease_at((container, node), &network.id)
-        };
-
-        if let Some(lease) = found
+        if let Some(lease) = self.conflicting_lease(container, node, &network.id)
             && Some(&lease.endpoint) != except
         {
             let holder = self.holder(lease);

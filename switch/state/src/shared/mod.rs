@@ -55,6 +55,7 @@ mod level;
 mod model;
 mod network;
 mod node;
+mod replay;
 mod service;
 mod snapshot;
 mod spare;
@@ -66,11 +67,11 @@ mod tests;
 
 pub use authority::{Authorities, CERTIFICATE_BYTES_MAX};
 pub use binding::Binding;
-pub use idle::IDLE_LEVEL;
 pub use lease::Lease;
 pub use node::{Membership, Node};
+pub use replay::{IDLE_LEVEL, SPARES_LEVEL};
 pub use service::Service;
-pub use spare::{SPARES_LEVEL, SPARES_PER_NODE, Spare};
+pub use spare::{SPARES_PER_NODE, Spare};
 
 pub const NODES_MAX: usize = 1024;
 pub const VOTERS_MAX: usize = 7;
@@ -81,9 +82,6 @@ pub const BINDINGS_MAX: usize = 65536;
 /// Number of requests per generation of the request history, which holds 32,768 to 36,864 requests in total. At 6,000 requests
 /// per second, this covers the five seconds for which a node retries a request.
 const GENERATION: usize = 4096;
-/// Lowest protocol level at which different nodes may have containers and Docker networks with the same IDs. This happens when
-/// hosts are cloned from one disk image.
-const COPIED_HOSTS: u8 = 8;
 pub const VERSION_BYTES_MAX: usize = 64;
 
 /// State of a cluster. See the module's documentation.
@@ -233,7 +231,7 @@ impl Shared {
             SharedChange::AddSpares { network, endpoints } => self.add_spares(from, network, endpoints),
             SharedChange::RecallSpare { network, endpoint } => Ok(self.recall_spare(network, endpoint)),
             SharedChange::Occupy(request) => self.occupy(from, request),
-            SharedChange::MarkGuest { endpoint } => self.amend(from, endpoint, |lease| lease.is_guest = true),
+            SharedChange::MarkGuest { endpoint } => self.mark_guest(from, endpoint),
             SharedChange::Vacate { leases } => Ok(self.vacate(from, leases)),
         }
     }

@@ -10,9 +10,10 @@ use vswitch_proto::id::NetworkId;
 use super::super::ledger::Cursors;
 use super::super::requests::Requests;
 use super::super::snapshot::{self, Kind, Sections, SnapshotError};
+use super::replay::SPARES_LEVEL;
 use super::{
-    Authorities, BINDINGS_MAX, Binding, GENERATION, LEASES_MAX, Lease, NODES_MAX, Network, Node,
-    SPARES_LEVEL, Shared, SharedApplied, Spare, TokenEpochs, VOTERS_MAX,
+    Authorities, BINDINGS_MAX, Binding, GENERATION, LEASES_MAX, Lease, NODES_MAX, Network, Node, Shared,
+    SharedApplied, Spare, TokenEpochs, VOTERS_MAX,
 };
 
 /// Decoded first section of a snapshot. Its fields are encoded as a tuple.

@@ -1,8 +1,7 @@
 //! Spare addresses, which a node may assign to containers while it cannot reach a quorum.
 //!
-//! A spare is not a lease: it has no name, is in no forwarding table, and does not keep its network from being removed. Below
-//! [`IDLE_LEVEL`], only its own node can release it. From that level on, a request [may take it](super::idle), and a spare does not
-//! reserve its MAC address.
+//! A spare is not a lease: it has no name, is in no forwarding table, and does not keep its network from being removed. A request
+//! [may take it](super::idle), and it does not reserve its MAC address.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,10 +12,8 @@ use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, Name, NetworkId, NodeI
 
 use super::super::ALIASES_MAX;
 use super::super::ipam::Pool;
-use super::{IDLE_LEVEL, LEASES_MAX, Lease, Network, Rejected, Shared, SharedApplied};
+use super::{LEASES_MAX, Lease, Network, Rejected, Shared, SharedApplied};
 
-/// Lowest protocol level with spare addresses.
-pub const SPARES_LEVEL: u8 = 14;
 /// Number of unused spares that a node may have in one network.
 pub const SPARES_PER_NODE: usize = 8;
 /// Maximum number of unused spares in one network.
@@ -30,7 +27,7 @@ pub struct Spare {
     pub endpoint: EndpointId,
     pub node: NodeId,
     pub addresses: Addresses,
-    /// Whether a node has asked for the address.
+    /// Whether a node has asked for the address at protocol level 14. It is part of the stored format, but has no effect.
     pub is_recalled: bool,
     /// Name of the container that last had the addresses, if any.
     pub last_user: Option<Name>,
@@ -88,7 +85,7 @@ impl Shared {
         // On a LAN, an address must be checked against other machines when it is assigned.
         let is_suitable =
             network.kind == NetworkKind::Addressed && !network.has_parent() && capacity >= CAPACITY_MIN;
-        if !is_suitable || self.level < SPARES_LEVEL {
+        if !is_suitable || !self.has_spares() {
             return 0;
         }
 
@@ -178,15 +175,6 @@ impl Shared {
         Ok(SharedApplied::SparesChanged)
     }
 
-    pub(super) fn recall_spare(&mut self, network: &NetworkId, endpoint: &EndpointId) -> SharedApplied {
-        let recall = |spare: &Spare| Spare {
-            is_recalled: spare.is_recalled || spare.endpoint == *endpoint,
-            ..spare.clone()
-        };
-        self.set_spares(network, self.spares_in(network).iter().map(recall).collect());
-        SharedApplied::SparesChanged
-    }
-
     pub(super) fn remove_spares(&mut self, is_removed: impl Fn(&Spare) -> bool) {
         for network in self.spares.iter().map(|(network, _)| *network).collect::<Vec<_>>() {
             self.remove_spares_in(&network, &is_removed);
@@ -241,9 +229,9 @@ impl Shared {
         let addresses =
             Addresses { mac: attachment.mac.unwrap_or(before.mac), ..self.combine(node, before, request) };
 
-        let keeps_addresses = self.keeps_addresses(&network.id);
+        let has_idle_addresses = self.has_idle_addresses(&network.id);
         // The lease may have been lost, and reserved again with other addresses.
-        if keeps_addresses && !addresses.satisfies(attachment) {
+        if has_idle_addresses && !addresses.satisfies(attachment) {
             return Err(Rejected::UnknownLease(endpoint));
         }
 
@@ -266,7 +254,7 @@ impl Shared {
             return Err(Rejected::TooManyLeases);
         }
         self.check_unleased(network, (container, node), Some(&endpoint))?;
-        if addresses.mac != before.mac || (keeps_addresses && old.is_none()) {
+        if addresses.mac != before.mac || (has_idle_addresses && old.is_none()) {
             self.check_mac_free(network, addresses.mac)?;
         }
 
@@ -304,7 +292,7 @@ impl Shared {
         let addresses = Addresses { mac, ipv4: None, ipv6: None };
         let ledger = self.ledgers.get(&network.id).expect("every network has a ledger");
         ledger.check_free(&network.name, &addresses, &|lease| self.holder(lease))?;
-        if self.level < IDLE_LEVEL { self.check_not_spare(network, &addresses) } else { Ok(()) }
+        if self.protects_spares() { self.check_not_spare(network, &addresses) } else { Ok(()) }
     }
 
     pub(super) fn check_not_spare(&self, network: &Network, addresses: &Addresses) -> Result<(), Rejected> {
@@ -358,7 +346,7 @@ impl Shared {
     /// Whether a request changes the IPv6 address of a node's lease or spare, in a network whose addresses stay with their nodes.
     fn changes_ipv6(&self, node: NodeId, request: &Reserve) -> bool {
         let wanted = &request.attachment;
-        self.keeps_addresses(&wanted.network)
+        self.has_idle_addresses(&wanted.network)
             && self
                 .addresses_of(node, &wanted.network, &request.endpoint)
                 .is_some_and(|own| own.ipv6 != wanted.ipv6)
