@@ -41,7 +41,6 @@
 //! # Why containers that reach each other never share an address
 //! Only a borrowed address can be on two interfaces. Port security then drops the borrower's frames on every node that knows the
 //! other lease, and the borrower's node [detaches](crate::View::granted) the endpoint as soon as it learns of that lease.
-//! Protocol level 14 has stricter rules, which `level14` describes.
 //!
 //! Below the [`WORKING`] protocol level, the cluster applies other rules, so the allocator neither assigns nor releases anything.
 
@@ -66,7 +65,6 @@ mod book;
 mod choice;
 pub mod docker;
 mod findings;
-mod level14;
 mod obtain;
 mod settle;
 #[cfg(test)]

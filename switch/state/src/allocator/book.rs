@@ -10,7 +10,7 @@ use vswitch_proto::id::{EndpointId, MacAddr, Name, NetworkId};
 use super::findings::Findings;
 use crate::claims::{Unsettled, unrecorded};
 use crate::docker::Stops;
-use crate::shared::{IDLE_LEVEL, Lease, Spare};
+use crate::shared::{Lease, Spare};
 use crate::{Shared, Snapshot, State, View};
 
 /// See the [table](super).
@@ -174,10 +174,9 @@ impl Book {
         match spare {
             // Idle addresses, and leases that will become idle, remain usable without an entry in the node's file.
             Some(spare) if spare.is_idle() => Stage::Idle,
-            None if view.shared.level() >= IDLE_LEVEL => Stage::Stale,
-            _ if self.is_given_up(id) => Stage::GivenUp,
-            Some(_) => Stage::Spare,
             None => Stage::Stale,
+            Some(_) if self.is_given_up(id) => Stage::GivenUp,
+            Some(_) => Stage::Spare,
         }
     }
 

@@ -12,7 +12,7 @@ use vswitch_proto::command::{Attachment, DockerChange, Reservation, Reserve, Sco
 use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, Name, NetworkId};
 
 use super::choice::{has_only_fixed_ipv6, random_ipv6};
-use super::{Allocator, LEADERLESS_TIMEOUT, Node, Requester, error, in_time, level14, obtain};
+use super::{Allocator, LEADERLESS_TIMEOUT, Node, Requester, error, in_time, obtain};
 use crate::{Container, Network, Snapshot};
 
 /// The access to Docker and the local state that Docker's requests need.
@@ -93,7 +93,6 @@ pub async fn request(
         node.allocator().book().replaced.insert(before.endpoint, mac);
         _replacing = Replacing(node.allocator(), before.endpoint);
         plugin.commit(DockerChange::Unreserve { endpoint: before.endpoint }).await?;
-        level14::release_replaced(node, &before, until).await;
     }
 
     match wanted {

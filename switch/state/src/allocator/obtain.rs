@@ -8,10 +8,8 @@ use vswitch_proto::command::{Addresses, Reserve, SharedChange};
 use super::book::Release;
 use super::choice::{self, Quorum, Requester};
 use super::settle::{find_claims, release};
-use super::{
-    Held, LEADERLESS_TIMEOUT, Node, POLL_INTERVAL, awaits_migration, error, is_cut_off, level14, with_book,
-};
-use crate::shared::{SPARES_LEVEL, SharedApplied};
+use super::{Held, LEADERLESS_TIMEOUT, Node, POLL_INTERVAL, awaits_migration, error, is_cut_off, with_book};
+use crate::shared::SharedApplied;
 
 /// Maximum number of addresses that are tried for one container on a LAN.
 pub const PROBED_MAX: usize = 256;
@@ -41,7 +39,7 @@ async fn wait_for_migration(node: &impl Node) -> Result<(), Error> {
     while awaits_migration(node) {
         if node.now() >= until {
             let message = "the cluster assigns no addresses until its upgrade is complete: upgrade and start a majority of the \
-                voters, then run `vswitchctl cluster upgrade --commit`";
+                voters; if that is not enough, run `vswitchctl cluster upgrade --commit`";
             return Err(error(ErrorKind::NoQuorum, message));
         }
         node.sleep(POLL_INTERVAL).await;
@@ -131,11 +129,6 @@ fn swap(slot: &Mutex<Option<Leased>>, new: Option<Leased>) -> Option<Leased> {
 /// Holds the best of the node's unused addresses.
 fn choose(node: &impl Node, request: &Reserve, requester: Requester<'_>, quorum: Quorum) -> Option<Leased> {
     with_book(node, |book, view| {
-        // An older version releases leases without updating the file, so this needs a level that rules out a downgrade.
-        if view.shared.level() < SPARES_LEVEL {
-            return None;
-        }
-
         let (id, addresses) = choice::choose(book, view, request, requester, quorum)?;
         Some((node.allocator().hold(book, id), addresses))
     })?
@@ -212,8 +205,6 @@ async fn keep_if_free(
 /// Proposes one lease. It may conflict with a stale lease, so after a conflict those are ended and the lease is proposed again. That
 /// happens even if there are none, because a reconciliation may just have ended the conflicting one.
 async fn reserve_once(node: &impl Node, request: &Reserve) -> Result<Addresses, Error> {
-    level14::recall(node, request).await?;
-
     let mut answer = node.propose(SharedChange::Reserve(request.clone())).await?;
     if answer.as_ref().is_err_and(|refusal| refusal.kind() == ErrorKind::Conflict) {
         for claim in find_claims(node) {

@@ -10,9 +10,8 @@ use vswitch_proto::command::SharedChange;
 use vswitch_proto::id::EndpointId;
 
 use super::book::{Book, Release, Stage};
-use super::{Node, awaits_migration, error, in_time, is_cut_off, late, level14, obtain, with_book};
+use super::{Node, awaits_migration, error, in_time, is_cut_off, late, obtain, with_book};
 use crate::claims::{self, has_wrong_lease, replacement};
-use crate::shared::SPARES_LEVEL;
 use crate::{Rejected, View};
 
 const RETRY: Duration = Duration::from_secs(1);
@@ -109,7 +108,7 @@ async fn propose(node: &impl Node, claim: &SharedChange) -> Result<Option<String
         }
         SharedChange::Reserve(request) => match renumber_if_lost(node, &request.endpoint).await {
             Ok(true) => return Ok(None),
-            Ok(false) => level14::recall(node, request).await?,
+            Ok(false) => {}
             Err(error) => {
                 return Ok(Some(format!("cannot replace the container's lost address: {}", error.message)));
             }
@@ -208,13 +207,7 @@ fn add_to_file<E>(
     stored: &mut BTreeSet<EndpointId>,
     write: impl Fn(&BTreeSet<EndpointId>) -> Result<(), E>,
 ) -> Result<(), E> {
-    let unstored = with_book(node, |book, view| {
-        // After a downgrade, an older version would release leases without updating the file.
-        if view.shared.level() < SPARES_LEVEL {
-            return None;
-        }
-        book.unstored(view, stored)
-    });
+    let unstored = with_book(node, |book, view| book.unstored(view, stored));
     let Some(ids) = unstored.flatten() else { return Ok(()) };
 
     // After a failed write, the file may have either the old or the new IDs.
@@ -252,7 +245,6 @@ fn unwanted_spares(book: &mut Book, view: View<'_>) -> Vec<EndpointId> {
     for own in book.spares(view) {
         match own.stage {
             Stage::GivenUp => unwanted.push(own.id),
-            Stage::Spare if own.spare.is_some_and(|spare| spare.is_recalled) => unwanted.push(own.id),
             Stage::Spare => {
                 let quota =
                     quotas.entry(own.network).or_insert_with(|| view.shared.spares_to_keep(&own.network));

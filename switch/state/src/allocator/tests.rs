@@ -168,9 +168,7 @@ fn nothing_is_assigned_until_an_old_cluster_is_migrated() {
 #[test]
 fn the_simulation_detects_a_release_that_is_not_stored_first() {
     let failure = (0..300).find_map(|seed| catch_unwind(|| run(seed, true)).err()).unwrap();
-    assert!(
-        failure.downcast_ref::<String>().is_some_and(|message| message.starts_with("two interfaces have"))
-    );
+    assert_eq!(failure.downcast_ref(), Some(&"a released address is still in the file"));
 }
 
 #[test]

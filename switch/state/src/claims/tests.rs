@@ -111,7 +111,7 @@ fn check(node: &ClusterNode) {
 }
 
 #[test]
-fn a_lease_without_an_endpoint_is_released_unless_it_is_held() {
+fn a_lease_without_an_endpoint_is_vacated_unless_it_is_held() {
     let mut node = ClusterNode::new();
     let blue = node.fleet.create("blue", |_| ()).unwrap();
     let c = node.run("c1", vec![into(blue)]);
@@ -119,8 +119,9 @@ fn a_lease_without_an_endpoint_is_released_unless_it_is_held() {
     assert_eq!(claims(node.view(), &HashSet::new()), []);
     node.lab.exit(c).unwrap();
     assert_eq!(claims(node.view(), &HashSet::from([endpoint])), []);
-    let released = SharedChange::Release { endpoints: vec![endpoint] };
-    assert_eq!(claims(node.view(), &HashSet::new()), [released]);
+    let generation = node.fleet.shared.lease(&endpoint).unwrap().generation;
+    let vacated = SharedChange::Vacate { leases: vec![(endpoint, generation)] };
+    assert_eq!(claims(node.view(), &HashSet::new()), [vacated]);
 }
 
 #[test]

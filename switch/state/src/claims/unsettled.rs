@@ -83,7 +83,6 @@ impl Unsettled {
 /// Whether two views agree in the facts on which the claims for any lease or endpoint may depend.
 fn has_same_settings(old: View<'_>, new: View<'_>) -> bool {
     old.me == new.me
-        && old.shared.level() == new.shared.level()
         && old.shared.shares_networks(new.shared)
         && old.local.shares_networks(new.local)
         && old.local.has_same_fixed_addresses(new.local)

@@ -69,7 +69,6 @@ pub use authority::{Authorities, CERTIFICATE_BYTES_MAX};
 pub use binding::Binding;
 pub use lease::Lease;
 pub use node::{Membership, Node};
-pub use replay::{IDLE_LEVEL, SPARES_LEVEL};
 pub use service::Service;
 pub use spare::{SPARES_PER_NODE, Spare};
 

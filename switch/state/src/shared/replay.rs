@@ -14,9 +14,9 @@ use super::{Lease, Rejected, Shared, SharedApplied, Spare};
 /// hosts are cloned from one disk image.
 const COPIED_HOSTS_LEVEL: u8 = 8;
 /// Lowest protocol level with spare addresses.
-pub const SPARES_LEVEL: u8 = 14;
+pub(super) const SPARES_LEVEL: u8 = 14;
 /// Lowest protocol level at which addresses stay with their node, and requests take spares without asking their node.
-pub const IDLE_LEVEL: u8 = 15;
+const IDLE_LEVEL: u8 = 15;
 
 impl Shared {
     /// Checks that no other node has a Docker network with this ID, if the level requires that.

@@ -68,7 +68,7 @@ impl Shared {
     }
 
     /// Returns the spare that has one of these addresses.
-    pub fn spare_with(&self, network: &NetworkId, ips: &[IpAddr], mac: Option<MacAddr>) -> Option<&Spare> {
+    fn spare_with(&self, network: &NetworkId, ips: &[IpAddr], mac: Option<MacAddr>) -> Option<&Spare> {
         let has_one = |spare: &&Spare| {
             mac == Some(spare.addresses.mac) || spare.addresses.ips().any(|ip| ips.contains(&ip))
         };

@@ -26,7 +26,9 @@ pub struct ClusterNode {
 
 impl ClusterNode {
     pub fn new() -> ClusterNode {
-        ClusterNode { lab: Lab::new(), fleet: Fleet::new(3) }
+        let mut fleet = Fleet::new(3);
+        fleet.apply(ME, SharedChange::RaiseLevel { level: vswitch_proto::stored::WORKING }).unwrap();
+        ClusterNode { lab: Lab::new(), fleet }
     }
 
     pub fn view(&self) -> View<'_> {

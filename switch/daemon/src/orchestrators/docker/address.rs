@@ -23,7 +23,6 @@ use crate::networks::reclaim::remove_with_endpoints;
 use crate::networks::subnets;
 use crate::shared::{error, random_bytes, random_request_id, rejected};
 use vswitch_state::allocator::{self, docker::Plugin};
-use vswitch_state::shared::IDLE_LEVEL;
 use vswitch_state::{Applied, Container, Interface, State};
 use vswitch_sys::lock;
 
@@ -288,15 +287,14 @@ pub async fn request_address(
     .await
 }
 
-/// Records whether a container asked for its address, if the protocol level allows it.
+/// Records whether a container asked for its address.
 pub async fn note_fixed(
     control: &Control,
     network: NetworkId,
     address: IpAddr,
     is_fixed: bool,
 ) -> Result<(), Error> {
-    let seen = control.snapshot();
-    if seen.level() >= IDLE_LEVEL && seen.local.is_fixed(&network, address) != is_fixed {
+    if control.state().is_fixed(&network, address) != is_fixed {
         propose(control, random_request_id(), DockerChange::SetFixed { network, address, is_fixed }).await?;
     }
     Ok(())

@@ -363,6 +363,12 @@ impl Node for Host {
     }
 
     async fn propose(&self, change: SharedChange) -> Result<Result<SharedApplied, Rejected>, Error> {
+        // The next daemon would borrow such an address, although another node may have it.
+        if let SharedChange::Release { endpoints } = &change {
+            let is_listed = endpoints.iter().any(|id| self.machine.borrow().file.contains(id));
+            assert!(!is_listed, "a released address is still in the file");
+        }
+
         let (outcome, from) = (Outcome::default(), self.machine.borrow().id);
         // Without a leader, the proposal waits in the host.
         self.ask_cluster(|| self.has_leader().then_some(())).await?;
