@@ -40,13 +40,6 @@ pub enum TokenError {
 pub struct TokenSecret([u8; SECRET_BYTES]);
 
 impl TokenSecret {
-    /// Compares two secrets in constant time.
-    pub fn is(&self, other: &TokenSecret) -> bool {
-        // Compare HMAC tags under a key that only this side has, so that timing reveals nothing.
-        let tag = hmac::sign(&self.key(), &self.0);
-        hmac::verify(&self.key(), &other.0, tag.as_ref()).is_ok()
-    }
-
     pub(super) fn key(&self) -> hmac::Key {
         hmac::Key::new(hmac::HMAC_SHA256, &self.0)
     }
@@ -173,7 +166,7 @@ mod tests {
     fn token_secret_is_valid_for_one_role_epoch_and_cluster() {
         let (ours, others) = (authority(), authority());
         let secret = ours.token(Role::Voter, 5).secret;
-        let accepts = |authority: &Authority, role, epoch| authority.token(role, epoch).secret.is(&secret);
+        let accepts = |authority: &Authority, role, epoch| authority.token(role, epoch).secret == secret;
         assert!(accepts(&ours, Role::Voter, 5));
         assert!(!accepts(&ours, Role::Learner, 5));
         assert!(!accepts(&ours, Role::Voter, 6));

@@ -15,11 +15,10 @@ use super::member::Member;
 use crate::group::{NotProposed, RaftRole, Sender};
 use crate::identity::PublicKey;
 use crate::incarnations::LogPosition;
-use crate::join_proof::Side;
+use crate::join_proof::{Channel, JoinProof, Side};
 use crate::observer::OBSERVATION_BYTES_MAX;
-use crate::token::TokenSecret;
 use crate::transport::wire::{
-    Applicant, Denied, Hello, Join, Joined, NodeProgress, Progress, Refusal, Request, RequestStamp, Response,
+    Applicant, Denied, Hello, Joined, NodeProgress, Progress, Refusal, Request, RequestStamp, Response,
 };
 use crate::transport::{Caller, Handler, LinkError, OutOfTime};
 use vswitch_state::shared::{Membership, Shared, SharedApplied};
@@ -80,25 +79,8 @@ impl Handler for Member {
 
     async fn answer(&self, caller: Caller, request: Request) -> Response {
         match (caller, request) {
-            (Caller::Joiner(_), Request::Join(join)) => {
-                let Join { request, role, secret: shown, public_key, info } = *join;
-                let applicant = Applicant { request, role, public_key, info };
-                match self.admit_joiner(applicant, |secret, _| secret.is(&shown)).await {
-                    Ok((joined, _)) => Response::Joined(Box::new(joined)),
-                    Err(refused) => refused,
-                }
-            }
             (Caller::Joiner(channel), Request::ProveJoin { applicant, proof }) => {
-                let is_proved = |secret: &TokenSecret, applicant: &Applicant| {
-                    secret.is_proved(Side::Joiner, &proof, &channel, applicant)
-                };
-                match self.admit_joiner(*applicant, is_proved).await {
-                    Ok((joined, secret)) => {
-                        let proof = secret.prove(Side::Cluster, &channel, &joined);
-                        Response::Admitted { joined: Box::new(joined), proof }
-                    }
-                    Err(refused) => refused,
-                }
+                self.admit_joiner(*applicant, &proof, &channel).await.unwrap_or_else(|refused| refused)
             }
             (Caller::Renewer { node, certificate }, Request::Renew { public_key }) => {
                 self.renew_expired(node, certificate, &public_key).await
@@ -163,7 +145,7 @@ impl Member {
             Request::ExchangeKeys(offer) => {
                 self.config.key_exchange.answer(node, &offer).map_or(Response::Busy, Response::KeysExchanged)
             }
-            Request::Join(_) | Request::ProveJoin { .. } => Response::Denied(Denied::NotAllowed),
+            Request::Reserved | Request::ProveJoin { .. } => Response::Denied(Denied::NotAllowed),
         }
     }
 
@@ -199,7 +181,7 @@ impl Member {
             Proposed::Refused(NotProposed::NotLeader { .. }) => self.not_leader(),
             Proposed::Refused(NotProposed::TooLarge(_)) => Response::Denied(Denied::TooLarge),
             Proposed::Refused(NotProposed::Busy | NotProposed::Down) => Response::Busy,
-            // Older versions could not decode a new reason, and would use their spare addresses if they were told to retry.
+            // The previous release could not decode a new reason, and would use its spare addresses if it were told to retry.
             Proposed::Refused(NotProposed::LostChanges) => Response::Denied(Denied::NotAllowed),
             Proposed::Refused(NotProposed::Level { needed, allowed }) => {
                 Response::Denied(Denied::Level { needed, allowed })
@@ -222,13 +204,13 @@ impl Member {
         Response::NotLeader { leader: None }
     }
 
-    /// Adds a joining host to the cluster if `has_token` confirms that it has the current join token. Returns the join response
-    /// and the token's secret.
+    /// Adds a joining host to the cluster if `proof` shows that it has the current join token.
     async fn admit_joiner(
         &self,
         applicant: Applicant,
-        has_token: impl Fn(&TokenSecret, &Applicant) -> bool,
-    ) -> Result<(Joined, TokenSecret), Response> {
+        proof: &JoinProof,
+        channel: &Channel,
+    ) -> Result<Response, Response> {
         // A deposed leader could be unaware of a token rotation, so confirm leadership first.
         if !self.is_leader() || self.group.read().await.is_err() {
             return Err(self.not_leader());
@@ -236,7 +218,7 @@ impl Member {
 
         let authority = self.present_authority().ok_or(Response::Busy)?;
         let secret = authority.token(applicant.role, self.state().token_epoch(applicant.role)).secret;
-        if !has_token(&secret, &applicant) {
+        if !secret.is_proved(Side::Joiner, proof, channel, &applicant) {
             return Err(Response::Denied(Denied::Token));
         }
 
@@ -278,7 +260,8 @@ impl Member {
             trusted: authorities.trusted().map(<[u8]>::to_vec).collect(),
             nodes: state.voters().map(|node| (node.id, node.info.address)).collect(),
         };
-        Ok((joined, secret))
+        let proof = secret.prove(Side::Cluster, channel, &joined);
+        Ok(Response::Admitted { joined: Box::new(joined), proof })
     }
 
     pub(super) fn renew(&self, node: NodeId, key: &PublicKey) -> Response {

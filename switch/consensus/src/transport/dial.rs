@@ -20,8 +20,8 @@ use super::frame::{self, FrameError};
 use super::socket::Socket;
 use super::tls::{Clock, Credentials, CredentialsError, RENEWAL, channel, joiner};
 use super::wire::{
-    Applicant, ClientFrame, FRAME_BYTES_MAX, HELLO_BYTES_MAX, Hello, Introduction, JOIN_BYTES_MAX,
-    PROVED_JOINS, Refusal, Request, Response, ServerFrame, Verdict, decode, encode,
+    Applicant, ClientFrame, FRAME_BYTES_MAX, HELLO_BYTES_MAX, Hello, Introduction, JOIN_BYTES_MAX, Refusal,
+    Request, Response, ServerFrame, Verdict, decode, encode,
 };
 use super::{HANDSHAKE_TIMEOUT, SILENCE_TIMEOUT, socket};
 use crate::identity::{dns_name, node_of};
@@ -71,11 +71,6 @@ pub enum LinkError {
         .level.map_or_else(String::new, |level| format!(", in a cluster at protocol level {level}"))
     )]
     Version { address: SocketAddr, ours: Hello, theirs: Hello, level: Option<u8> },
-    #[error(
-        "{address} supports only {levels}, so joining through that node would reveal the join token: upgrade its vswitchd \
-         first, or make an upgraded voter the leader with `vswitchctl cluster transfer-leader` and join through that voter"
-    )]
-    AsksForToken { address: SocketAddr, levels: Levels },
     #[error(
         "the peer at {0} did not prove that it knows the join token, so it cannot admit nodes: inspect that host, and join \
          through a voter instead"
@@ -216,10 +211,7 @@ pub async fn join(
 ) -> Result<Response, LinkError> {
     let config = Arc::new(joiner(token.authority, clock)?);
     let name = ServerName::try_from("vswitch.internal").expect("made of letters and a dot");
-    let (mut stream, peer) = connect(None, address, name, config, None, &Introduction::Joiner).await?;
-    if peer.levels.newest < PROVED_JOINS {
-        return Err(LinkError::AsksForToken { address, levels: peer.levels });
-    }
+    let (mut stream, _) = connect(None, address, name, config, None, &Introduction::Joiner).await?;
 
     let channel = channel(stream.get_ref().1)
         .map_err(|error| LinkError::Tls { address, source: std::io::Error::other(error) })?;

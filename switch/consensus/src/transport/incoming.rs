@@ -385,8 +385,9 @@ async fn single_call<S: Handler>(
     };
 
     let response = match (caller, &request) {
-        (Caller::Joiner(_), Request::Join(_) | Request::ProveJoin { .. })
-        | (Caller::Renewer { .. }, Request::Renew { .. }) => transport.handler.answer(caller, request).await,
+        (Caller::Joiner(_), Request::ProveJoin { .. }) | (Caller::Renewer { .. }, Request::Renew { .. }) => {
+            transport.handler.answer(caller, request).await
+        }
         _ => Response::Denied(Denied::NoCertificate),
     };
 

@@ -23,7 +23,6 @@ use vswitch_proto::stored::{Leveled, Levels, OLDEST};
 use crate::identity::{self, AuthorityKey, Issued, PublicKey};
 use crate::incarnations::Incarnation;
 use crate::join_proof::JoinProof;
-use crate::token::TokenSecret;
 use vswitch_state::Rejected;
 use vswitch_state::shared::SharedApplied;
 
@@ -174,8 +173,8 @@ pub enum ServerFrame {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
-    /// Legacy join request, sent by versions that do not support [`Request::ProveJoin`].
-    Join(Box<Join>),
+    /// Keeps the numbers of the other variants, which postcard encodes by position. It is never sent.
+    Reserved,
     /// Proposal that the sender forwards to the leader.
     Propose {
         stamp: RequestStamp,
@@ -226,11 +225,11 @@ impl Leveled for Request {
     fn level(&self) -> u8 {
         match self {
             Request::Propose { change, .. } => change.level(),
-            Request::Join(join) => join.info.level(),
             Request::ProveJoin { applicant, .. } => applicant.info.level().max(PROVED_JOINS),
             Request::Observe(_) => OBSERVATIONS,
             Request::ExchangeKeys(_) => key_exchange::LEVEL,
-            Request::Renew { .. }
+            Request::Reserved
+            | Request::Renew { .. }
             | Request::Authority
             | Request::NextAuthority(_)
             | Request::Digest { .. }
@@ -264,18 +263,6 @@ impl NodeReport {
     }
 }
 
-/// Legacy join request that contains the token's secret. Versions up to protocol level 7 send it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Join {
-    pub request: RequestId,
-    pub role: Role,
-    pub secret: TokenSecret,
-    pub public_key: PublicKey,
-    pub info: NodeInfo,
-}
-
-vswitch_proto::record!(unleveled Join { request, role, secret, public_key, info });
-
 /// Host that requests to join the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Applicant {
@@ -289,8 +276,7 @@ pub struct Applicant {
 vswitch_proto::record!(unleveled Applicant { request, role, public_key, info });
 
 impl Applicant {
-    /// Returns the request ID with which a host asks to replace the node of the same name. An older leader takes it for a random
-    /// ID, and answers that the name is in use.
+    /// Returns the request ID with which a host asks to replace the node of the same name.
     pub fn rejoin_request(key: &PublicKey) -> RequestId {
         let digest = identity::digest(&encode(&("vswitch rejoin", key)));
         RequestId(std::array::from_fn(|nth| digest[nth]))

@@ -11,7 +11,7 @@ use crate::join_proof::{Channel, Side};
 use crate::transport::frame;
 use crate::transport::tls::{self, Credentials};
 use crate::transport::wire::{
-    Applicant, ClientFrame, Hello, Introduction, Join, Joined, Response, ServerFrame, Verdict, decode, encode,
+    Applicant, ClientFrame, Hello, Introduction, Joined, Response, ServerFrame, Verdict, decode, encode,
 };
 
 /// Host that uses a learner's data directory to respond to joining hosts.
@@ -141,25 +141,15 @@ async fn learner_that_answers_a_joining_voter_does_not_become_one() {
             NodeInfo { name: name.parse().unwrap(), address, vtep: address.ip(), ..applicant.info.clone() };
         Applicant { public_key, role: Role::Learner, info, ..Applicant::clone(&applicant) }
     };
-    let proved = named("ghost", own_key);
-    let answer = ask(&hosts[0], &learners_token, |channel| {
-        let proof = learners_token.secret.prove(Side::Joiner, channel, &proved);
-        Request::ProveJoin { applicant: Box::new(proved.clone()), proof }
-    });
-    let Response::Admitted { joined, .. } = answer.await else { panic!("it has a token") };
-    assert_ne!(joined.node, node);
-    let Applicant { info, .. } = named("shade", own_key);
-    let plain = |request| {
-        let secret = learners_token.secret;
-        let info = info.clone();
-        Request::Join(Box::new(Join { request, role: Role::Learner, secret, public_key: own_key, info }))
-    };
-    for request in [applicant.request, applicant.proposal()] {
-        let answer = ask(&hosts[0], &learners_token, |_| plain(request)).await;
-        let is_node = |joined: &Joined| {
-            node_of(&joined.issued.certificate.as_slice().into(), joined.cluster) == Some(node)
-        };
-        assert!(!matches!(&answer, Response::Joined(joined) if is_node(joined)), "{answer:?}");
+    for (name, request) in [("ghost", applicant.request), ("shade", applicant.proposal())] {
+        let proved = Applicant { request, ..named(name, own_key) };
+        let answer = ask(&hosts[0], &learners_token, |channel| {
+            let proof = learners_token.secret.prove(Side::Joiner, channel, &proved);
+            Request::ProveJoin { applicant: Box::new(proved.clone()), proof }
+        });
+        let Response::Admitted { joined, .. } = answer.await else { panic!("it has a token") };
+        assert_ne!(joined.node, node);
+        assert_eq!(node_of(&joined.issued.certificate.as_slice().into(), joined.cluster), Some(joined.node));
     }
 }
 
