@@ -148,7 +148,7 @@ impl Member {
         }
 
         while let Some(answer) = asked.join_next().await {
-            // Ignore voters that are unreachable or run an older version.
+            // Ignore voters that are unreachable.
             if let Ok(Ok(Response::NodeAddresses(node_addresses))) = answer {
                 transport.book().report(node_addresses);
             }

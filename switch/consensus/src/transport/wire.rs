@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use vswitch_proto::api::{PROBLEM_CHARS_MAX, PROBLEMS_MAX, Problem};
 use vswitch_proto::command::{NodeInfo, Role, SharedChange};
 use vswitch_proto::id::{ClusterId, NodeId, RequestId};
-use vswitch_proto::key_exchange::{self, KeyOffer};
+use vswitch_proto::key_exchange::KeyOffer;
 use vswitch_proto::peer::MESSAGE_BYTES_MAX;
 use vswitch_proto::stored::{Leveled, Levels, OLDEST};
 
@@ -208,12 +208,6 @@ pub enum Request {
     ExchangeKeys(KeyOffer),
 }
 
-/// First protocol level at which a joining host sends a proof of the token. Earlier versions send the secret itself.
-pub const PROVED_JOINS: u8 = 8;
-
-/// First protocol level that supports diagnostic queries between nodes.
-pub const OBSERVATIONS: u8 = 10;
-
 impl Request {
     /// Returns whether vswitchd repeats this request by itself for as long as it fails, while no user waits for it.
     pub(super) fn is_periodic(&self) -> bool {
@@ -225,9 +219,7 @@ impl Leveled for Request {
     fn level(&self) -> u8 {
         match self {
             Request::Propose { change, .. } => change.level(),
-            Request::ProveJoin { applicant, .. } => applicant.info.level().max(PROVED_JOINS),
-            Request::Observe(_) => OBSERVATIONS,
-            Request::ExchangeKeys(_) => key_exchange::LEVEL,
+            Request::ProveJoin { applicant, .. } => applicant.info.level(),
             Request::Reserved
             | Request::Renew { .. }
             | Request::Authority
@@ -236,7 +228,9 @@ impl Leveled for Request {
             | Request::Progress
             | Request::Manage(_)
             | Request::NodeReport
-            | Request::NodeAddresses => OLDEST,
+            | Request::NodeAddresses
+            | Request::Observe(_)
+            | Request::ExchangeKeys(_) => OLDEST,
         }
     }
 }
@@ -382,9 +376,6 @@ impl Leveled for Response {
     fn level(&self) -> u8 {
         match self {
             Response::NodeReport(facts) => facts.problems.level(),
-            Response::Admitted { .. } => PROVED_JOINS,
-            Response::Observed(_) => OBSERVATIONS,
-            Response::KeysExchanged(_) => key_exchange::LEVEL,
             Response::Joined(_)
             | Response::Proposed(_)
             | Response::Renewed { .. }
@@ -398,7 +389,10 @@ impl Leveled for Response {
             | Response::Unsettled
             | Response::Busy
             | Response::Denied(_)
-            | Response::NodeAddresses(_) => OLDEST,
+            | Response::NodeAddresses(_)
+            | Response::Admitted { .. }
+            | Response::Observed(_)
+            | Response::KeysExchanged(_) => OLDEST,
         }
     }
 }
