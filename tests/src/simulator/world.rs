@@ -166,7 +166,7 @@ impl World {
         self.history.check()?;
         self.count_many("operations", self.history.operations.len() as u64);
         self.count_many("refusals", self.history.refusals());
-        if self.admin.raises.is_empty() && self.setup.bug.is_none() {
+        if self.setup.bug.is_none() {
             self.check_idle_learners()?;
         }
         Ok(self.report.clone())

@@ -7,9 +7,6 @@ use super::raft_node::RaftNode;
 use super::{Group, RaftRole};
 use crate::state_machine::StateMachine;
 
-/// First protocol level at which learners and connections tolerate silence.
-pub(crate) const QUIET_LEVEL: u8 = 15;
-
 /// Number of election timeouts without a message after which a member is considered unreachable.
 const SILENT_TIMEOUTS: u64 = 2;
 /// Number of election timeouts between two heartbeats to an idle learner.
@@ -51,7 +48,7 @@ impl<M: StateMachine> Group<M> {
             Some(leader) if leader == node => self.node,
             _ => return false,
         };
-        self.state.level() >= QUIET_LEVEL && self.members().learners.contains(&learner)
+        self.members().learners.contains(&learner)
     }
 
     pub(super) fn is_reachable(&self, node: NodeId) -> bool {

@@ -13,7 +13,7 @@
 //! - ReadIndex reads: a quorum confirms each read, so reads do not depend on clocks.
 //!
 //! # Idle learners and slow links
-//! From protocol level 15, a learner that has the whole log gets a heartbeat only every 25 election timeouts. It holds no
+//! A learner that has the whole log gets a heartbeat only every 25 election timeouts. It holds no
 //! elections, so nothing depends on more. Silence between it and the leader is therefore normal, and each considers the other
 //! unreachable only once a message has gone unanswered. Timeouts grow with the [round trips](Group::set_round_trip) to the members.
 //!
@@ -73,7 +73,6 @@ mod tests;
 mod timers;
 
 use applied_state::AppliedState;
-pub(crate) use liveness::QUIET_LEVEL;
 pub use membership::NotChanged;
 pub use message_check::{InvalidMessage, Sender, SenderRole};
 pub use outcome::{Dropped, Failure, NotProposed, Output, RaftRole, ReadLost};

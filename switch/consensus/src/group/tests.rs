@@ -105,6 +105,12 @@ impl TestCluster {
         Sender { node, has_key: members.all_voters().any(|voter| voter == node) }
     }
 
+    /// Ends the partition, and lets the leader repeat its unanswered message to the learner, which takes an election timeout.
+    fn reconnect_learner(&mut self) {
+        self.cut_off = None;
+        (0..3).for_each(|_| self.beat());
+    }
+
     /// Ticks only the leader, so that no other node starts an election.
     fn beat(&mut self) {
         for _ in 0..4 {
@@ -265,8 +271,7 @@ fn restored_voter_is_detected_whether_its_log_is_shorter_or_longer() {
         (net.is_restored, net.cut_off) = (true, Some(NodeId(2)));
         net.settle();
         (0..new_changes).for_each(|n| net.commit(&format!("new{n}")));
-        net.cut_off = None;
-        net.beat();
+        net.reconnect_learner();
 
         let (voter, learner) = (net.groups[0].status(), net.groups[1].status());
         assert_eq!((voter.role, voter.witnesses), (RaftRole::Leader, ids(&[2])), "{restarts} {new_changes}");
@@ -298,8 +303,7 @@ fn restored_voter_is_detected_by_an_entry_whose_commit_the_learner_missed() {
     net.restart_first();
     net.settle();
     net.commit("new");
-    net.cut_off = None;
-    net.beat();
+    net.reconnect_learner();
 
     assert_eq!(net.groups[0].status().witnesses, ids(&[2]));
 }

@@ -13,7 +13,7 @@ use rustls::server::Acceptor;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, BufWriter};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, mpsc, watch};
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 use vswitch_proto::id::NodeId;
@@ -23,7 +23,7 @@ use vswitch_state::shared::Membership;
 
 use super::duplicate_check::{OpenConnection, check_connecting};
 use super::frame::{self, FrameError};
-use super::liveness::{QUIET_TIMEOUT, is_quiet, watch_client};
+use super::liveness::{QUIET_TIMEOUT, watch_client};
 use super::socket::Socket;
 use super::tls::Credentials;
 use super::wire::{
@@ -139,12 +139,10 @@ async fn connection<S: Handler>(
     let introduced = timeout(HANDSHAKE_TIMEOUT, introduce(&transport, socket));
 
     let outcome = match introduced.await.unwrap_or(Err(ConnectionFailure::Frame(FrameError::Silent))) {
-        Ok((stream, Identified { caller: Caller::Node(node), service: Some(service), .. }, version)) => {
+        Ok((stream, Identified { caller: Caller::Node(node), service: Some(service), .. }, _)) => {
             drop(slot);
             let served = match service {
-                Service::Standby => {
-                    nat::hold(&transport, node, (Box::new(stream), from), version.levels, renewals).await
-                }
+                Service::Standby => nat::hold(&transport, node, (Box::new(stream), from), renewals).await,
                 Service::Relay(to) => relay::serve(&transport, Box::new(stream), to, renewals).await,
             };
             served.map_err(ConnectionFailure::Frame)
@@ -448,7 +446,6 @@ async fn node_connection<S: Handler>(
     let (reader, writer) = tokio::io::split(stream);
     let (sender, answers) = mpsc::channel(QUEUE_MAX);
     let liveness = transport.liveness(peer.sender.node);
-    let levels = peer.version.levels;
     let heard_at = Mutex::new(Instant::now());
     let ask_for_ping = || _ = sender.try_send(ServerFrame::Alive);
 
@@ -457,9 +454,9 @@ async fn node_connection<S: Handler>(
         // Close the connection, so that the peer reconnects with its current certificate. This comes first, because the peer may
         // not be trusted anymore, and must then get no further answer, such as that of a key exchange.
         _ = renewals.changed() => Ok(()),
-        outcome = write(writer, answers, is_quiet(levels)) => outcome,
+        outcome = write(writer, answers) => outcome,
         outcome = read(transport, reader, peer, &sender, &heard_at) => outcome,
-        () = watch_client(&liveness, levels, &heard_at, ask_for_ping) => Err(FrameError::Silent.into()),
+        () = watch_client(&liveness, &heard_at, ask_for_ping) => Err(FrameError::Silent.into()),
     }
 }
 
@@ -479,7 +476,7 @@ async fn read<S: Handler>(
     // A ping may be queued behind much data, so the data itself gets a keepalive every second.
     let mut heard = |is_ping: bool| {
         *lock(heard_at) = Instant::now();
-        if is_quiet(levels) && (is_ping || replied_at.elapsed() >= ALIVE_INTERVAL) {
+        if is_ping || replied_at.elapsed() >= ALIVE_INTERVAL {
             _ = answers.try_send(if is_ping { ServerFrame::Pong } else { ServerFrame::Alive });
             replied_at = Instant::now();
         }
@@ -532,22 +529,11 @@ async fn read<S: Handler>(
 async fn write(
     writer: impl AsyncWrite + Unpin,
     mut answers: mpsc::Receiver<ServerFrame>,
-    is_quiet: bool,
 ) -> Result<(), ConnectionFailure> {
     let mut writer = BufWriter::new(writer);
-    let mut beats = interval(ALIVE_INTERVAL);
-    beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
-
-    loop {
-        let mut next = tokio::select! {
-            up = answers.recv() => up,
-            _ = beats.tick(), if !is_quiet => Some(ServerFrame::Alive),
-        };
-        if next.is_none() {
-            return Ok(());
-        }
-
+    while let Some(first) = answers.recv().await {
         // All queued frames are flushed together.
+        let mut next = Some(first);
         while let Some(up) = next {
             frame::write(&mut writer, &encode(&up)).await?;
             if let ServerFrame::Refused(refusal) = up {
@@ -559,4 +545,5 @@ async fn write(
         }
         frame::flush(&mut writer).await?;
     }
+    Ok(())
 }

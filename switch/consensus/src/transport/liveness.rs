@@ -3,8 +3,6 @@
 //! The side that opened a connection sends *pings*, which the other side answers. It adds a ping to its traffic at most every
 //! [`PING_INTERVAL`], and otherwise sends one every [`IDLE_PING_INTERVAL`], which keeps the mappings of routers open. A connection
 //! is dead if nothing at all arrives while a ping is unanswered, so a slow transfer never times out.
-//!
-//! Versions before [`QUIET_LEVEL`] instead send a keepalive every second in both directions, and expect the same.
 #![forbid(unsafe_code)]
 
 use std::sync::Mutex;
@@ -13,11 +11,9 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
-use vswitch_proto::stored::Levels;
 
+use super::SILENCE_TIMEOUT;
 use super::relay::Relayed;
-use super::{ALIVE_INTERVAL, SILENCE_TIMEOUT};
-use crate::group::QUIET_LEVEL;
 use crate::lock;
 
 const PING_INTERVAL: Duration = Duration::from_millis(500);
@@ -31,11 +27,6 @@ const PATIENCE_ROUND_TRIPS: u32 = 4;
 pub(super) const QUIET_TIMEOUT: Duration = Duration::from_secs(45);
 /// Time for which a node is dialed without long pauses after [`Liveness::hurry`].
 const HURRY: Duration = Duration::from_secs(5);
-
-/// Returns whether a peer that supports these levels uses pings, and tolerates silence between them.
-pub(super) fn is_quiet(levels: Levels) -> bool {
-    levels.newest >= QUIET_LEVEL
-}
 
 /// Runs `work` until a deadline, which may move while it runs. Returns `None` on timeout.
 pub(crate) async fn timeout_at_moving<T>(
@@ -114,7 +105,6 @@ impl Liveness {
 /// The pings of an outgoing connection.
 #[derive(Clone, Copy)]
 pub(super) struct Pings {
-    is_quiet: bool,
     sent_at: Option<Instant>,
     is_unanswered: bool,
     /// Whether something was sent after the last ping, or a check was requested.
@@ -123,23 +113,14 @@ pub(super) struct Pings {
 }
 
 impl Pings {
-    pub(super) fn new(levels: Levels, now: Instant) -> Pings {
-        Pings {
-            is_quiet: is_quiet(levels),
-            sent_at: None,
-            is_unanswered: false,
-            is_wanted: false,
-            heard_at: now,
-        }
+    pub(super) fn new(now: Instant) -> Pings {
+        Pings { sent_at: None, is_unanswered: false, is_wanted: false, heard_at: now }
     }
 
     /// Returns the time of the next ping. `is_busy` is whether the connection has something to send or awaits a response.
     pub(super) fn next(&self, is_busy: bool) -> Instant {
-        let interval = match (self.is_quiet, self.is_unanswered) {
-            (false, _) => ALIVE_INTERVAL,
-            (true, false) if is_busy || self.is_wanted => PING_INTERVAL,
-            (true, _) => IDLE_PING_INTERVAL,
-        };
+        let is_due = !self.is_unanswered && (is_busy || self.is_wanted);
+        let interval = if is_due { PING_INTERVAL } else { IDLE_PING_INTERVAL };
         self.sent_at.map_or(self.heard_at, |at| at + interval)
     }
 
@@ -154,10 +135,10 @@ impl Pings {
 
     /// Returns the time since which the peer owes a sign of life.
     fn expected_since(&self) -> Option<Instant> {
-        match self.is_quiet {
-            true => self.sent_at.filter(|_| self.is_unanswered).map(|at| at.max(self.heard_at)),
-            false => Some(self.heard_at),
+        if !self.is_unanswered {
+            return None;
         }
+        self.sent_at.map(|at| at.max(self.heard_at))
     }
 }
 
@@ -175,21 +156,15 @@ pub(super) async fn watch_server(liveness: &Liveness, pings: &watch::Sender<Ping
 }
 
 /// Returns when an incoming connection is dead. `ask_for_ping` is called for each [check](Liveness::check).
-pub(super) async fn watch_client(
-    liveness: &Liveness,
-    levels: Levels,
-    heard_at: &Mutex<Instant>,
-    ask_for_ping: impl Fn(),
-) {
-    let idle = if is_quiet(levels) { IDLE_PING_INTERVAL } else { Duration::ZERO };
+pub(super) async fn watch_client(liveness: &Liveness, heard_at: &Mutex<Instant>, ask_for_ping: impl Fn()) {
     let mut checks = liveness.checks.subscribe();
     let mut asked_at = None;
 
     loop {
         let heard = *lock(heard_at);
         asked_at = asked_at.filter(|at| *at > heard);
-        let deadline =
-            asked_at.map_or(heard + idle, |at| (heard + idle).min(at)) + liveness.silence_timeout();
+        let next_ping = heard + IDLE_PING_INTERVAL;
+        let deadline = asked_at.map_or(next_ping, |at| next_ping.min(at)) + liveness.silence_timeout();
         if deadline <= Instant::now() {
             return;
         }

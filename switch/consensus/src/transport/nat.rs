@@ -14,15 +14,14 @@ use tokio::io::AsyncReadExt as _;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 use vswitch_proto::id::NodeId;
-use vswitch_proto::stored::Levels;
 
 use super::backoff::Outage;
 use super::dial::{Link, LinkError};
 use super::frame::{self, FrameError};
-use super::liveness::{IDLE_PING_INTERVAL, is_quiet};
+use super::liveness::IDLE_PING_INTERVAL;
 use super::socket::{self, Socket};
 use super::wire::Introduction;
-use super::{ALIVE_INTERVAL, BACKOFF_MAX, Handler, SILENCE_TIMEOUT, Transport, incoming, locate, relay};
+use super::{BACKOFF_MAX, Handler, SILENCE_TIMEOUT, Transport, incoming, locate, relay};
 use crate::lock;
 
 /// Frame that a relay sends periodically, and that the other node returns.
@@ -102,11 +101,11 @@ async fn stand_by<S: Handler>(
     lock(&transport.standby.dialed).insert(node, Some(address));
 
     let liveness = transport.liveness(node);
-    let interval = ping_interval(link.levels);
     let mut breaks = liveness.breaks.subscribe();
     let mut renewals = transport.renewals.subscribe();
     let answer_pings = async {
-        while frame::read(&mut stream, 1, interval + liveness.silence_timeout()).await.ok()? == PING {
+        while frame::read(&mut stream, 1, IDLE_PING_INTERVAL + liveness.silence_timeout()).await.ok()? == PING
+        {
             transport.handler.check_node(node).ok().filter(|()| is_wanted(transport, node))?;
             send(&mut stream, PING).await.ok()?;
         }
@@ -124,16 +123,11 @@ async fn stand_by<S: Handler>(
     Some(())
 }
 
-fn ping_interval(levels: Levels) -> Duration {
-    if is_quiet(levels) { IDLE_PING_INTERVAL } else { ALIVE_INTERVAL }
-}
-
 /// Keeps the standby connection of `node` until it is taken, is replaced or fails.
 pub(super) async fn hold<S: Handler>(
     transport: &Transport<S>,
     node: NodeId,
     (mut stream, from): (Socket, SocketAddr),
-    levels: Levels,
     mut renewals: watch::Receiver<()>,
 ) -> Result<(), FrameError> {
     let (sender, mut taker) = oneshot::channel();
@@ -151,7 +145,7 @@ pub(super) async fn hold<S: Handler>(
             }
             // The node sends nothing unasked, so this is the end of the connection.
             _ = stream.read_u8() => break,
-            () = sleep(ping_interval(levels)) => {
+            () = sleep(IDLE_PING_INTERVAL) => {
                 send(&mut stream, PING).await?;
                 frame::read(&mut stream, 1, transport.liveness(node).silence_timeout()).await?;
             }

@@ -192,7 +192,7 @@ async fn serve_connection<S: Handler>(
     let (reader, writer) = tokio::io::split(stream);
     let encoder = Encoder { node, levels, waiting: &waiting, next_call: 0 };
     let liveness = transport.liveness(node);
-    let pings = watch::Sender::new(Pings::new(levels, Instant::now()));
+    let pings = watch::Sender::new(Pings::new(Instant::now()));
     let measure = |sample| {
         let (before, after) = liveness.measure(sample);
         if before.as_millis() / ROUND_TRIP_STEP_MS != after.as_millis() / ROUND_TRIP_STEP_MS {

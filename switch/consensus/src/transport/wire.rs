@@ -152,7 +152,7 @@ pub enum ClientFrame {
         id: u64,
         request: Request,
     },
-    /// Ping from the client. Before protocol level 15, it is a keepalive that gets no answer.
+    /// Ping from the client.
     Alive,
 }
 
@@ -163,11 +163,11 @@ pub enum ServerFrame {
         id: u64,
         response: Response,
     },
-    /// Keepalive from the server. From protocol level 15, it also asks for a ping.
+    /// Keepalive from the server, which also asks for a ping.
     Alive,
     /// The server no longer accepts the client and closes the connection.
     Refused(Refusal),
-    /// Answer to a ping. It is sent only to clients that support protocol level 15.
+    /// Answer to a ping.
     Pong,
 }
 
