@@ -34,8 +34,6 @@ const COUNTER_BITS: u32 = 48;
 pub const PACKING_LEVEL: u8 = 14;
 /// Lowest protocol level at which every node keeps the keys of a peer that is silent for two minutes.
 pub const IDLING_LEVEL: u8 = 15;
-/// Lowest protocol level at which a relay serves any two nodes, and not only those behind NAT.
-pub const RELAYING_LEVEL: u8 = 16;
 
 /// Marks a packet as one that must be relayed to `receiver`.
 ///

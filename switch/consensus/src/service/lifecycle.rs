@@ -546,7 +546,7 @@ impl ClusterHandle {
         let cluster = member.identity().cluster;
         member.record_certificate().await;
         if self.is_behind_nat() {
-            let warnings = vec![self.warn_of_nat(info.address)];
+            let warnings = vec![warn_of_nat(info.address)];
             return Ok(ClusterJoined { cluster, node, role: Role::Learner, warnings });
         }
 
@@ -593,22 +593,6 @@ impl ClusterHandle {
         }
         self.remove_member().await?;
         Ok(refusal)
-    }
-
-    /// Returns the warning for a node that has joined as a node behind NAT, because no other node could connect to its `address`.
-    fn warn_of_nat(&self, address: SocketAddr) -> String {
-        let remedy = match self.state().relays() {
-            Some(_) => {
-                "the node then becomes an ordinary learner, but if a router translates its address, or it connects from another of its \
-                 IPv4 addresses, you must also leave the cluster and join again"
-            }
-            None => "then leave the cluster and join again",
-        };
-        format!(
-            "the other nodes cannot connect to {address}, so this node has joined as a node behind NAT, which uses only encrypted \
-             networks; if a firewall is the cause, open TCP and UDP port {}; {remedy}",
-            address.port()
-        )
     }
 
     /// Returns a warning for each node that VXLAN cannot reach, because it answers only at an address that it does not advertise.
@@ -822,6 +806,16 @@ impl Member {
     }
 }
 
+/// Returns the warning for a node that has joined as a node behind NAT, because no other node could connect to its `address`.
+fn warn_of_nat(address: SocketAddr) -> String {
+    format!(
+        "the other nodes cannot connect to {address}, so this node has joined as a node behind NAT, which uses only encrypted \
+         networks; if a firewall is the cause, open TCP and UDP port {}; the node then becomes an ordinary learner, but if a router \
+         translates its address, or it connects from another of its IPv4 addresses, you must also leave the cluster and join again",
+        address.port()
+    )
+}
+
 /// Waits until a leader commits changes and has added this node to the Raft group, and returns that leader. It adds one node at a
 /// time, so `deadline` moves while it adds others.
 async fn find_calling_leader(
@@ -859,7 +853,7 @@ async fn find_calling_leader(
 }
 
 /// Asks the leader, which is among `nodes`, to record this node's `info`. Returns the leader's ID and address if the change was
-/// committed. Below protocol level 14, the leader refuses to record that a node is behind NAT.
+/// committed.
 async fn propose_info(
     member: &Member,
     nodes: &[(NodeId, SocketAddr)],

@@ -9,6 +9,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use vswitch_proto::command::{NodeInfo, SharedChange};
 use vswitch_proto::id::{NodeId, RequestId};
+use vswitch_proto::stored::WORKING;
 use vswitch_state::peers::nat_flag::{
     Action, Facts, InboundProbes, LEADERLESS_TIMEOUT, NatFlag, POLL_INTERVAL, VxlanUse,
 };
@@ -48,16 +49,16 @@ pub(super) async fn run(member: Arc<Member>, transport: Arc<Transport<Member>>) 
         sleep_until(polled_at + if has_just_started { FIRST_POLL_INTERVAL } else { POLL_INTERVAL }).await;
         polled_at = Instant::now();
 
-        // Below the level that has relays, older nodes would not follow a change of the flag.
-        let has_relays = member.state().relays().is_some();
-        if has_relays && member.is_learner() {
+        // A joining node has no state yet, and an old cluster must be migrated first.
+        let is_ready = member.state().level() >= WORKING;
+        if is_ready && member.is_learner() {
             update_flag(&member, &transport, &mut flag).await;
             continue;
         }
 
         flag = NatFlag::new(now());
         member.config.problems.clear(Source::NatFlag);
-        if has_relays {
+        if is_ready {
             probe(&member, &transport, &mut probes).await;
         }
     }

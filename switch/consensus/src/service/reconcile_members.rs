@@ -29,9 +29,8 @@ pub(super) async fn publish_changes(member: Arc<Member>, revision: watch::Sender
         let state = views.borrow_and_update().state.clone();
         let is_in_effect = member.is_in_effect();
 
-        let has_same_nodes_and_level =
-            last.as_ref().is_some_and(|(last, _)| last.shares_nodes(&state) && last.level() == state.level());
-        if !has_same_nodes_and_level {
+        let has_same_nodes = last.as_ref().is_some_and(|(last, _)| last.shares_nodes(&state));
+        if !has_same_nodes {
             note_nodes(&member, &state);
         }
 
@@ -69,7 +68,7 @@ pub(super) fn note_nodes(member: &Member, state: &Shared) {
         reachable.iter().map(|node| (node.id, node.known_address().unwrap_or(AddressBook::UNKNOWN)));
     transport.set_addresses(addresses.collect());
 
-    transport.book().designated_relays = state.relays();
+    transport.book().designated_relays = Some(state.relays());
     let is_listed_behind_nat = state.node(member.node).is_some_and(|own| own.info.is_behind_nat);
     transport.set_behind_nat(member.config.mobility().is_behind_nat || is_listed_behind_nat);
 

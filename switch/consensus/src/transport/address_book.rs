@@ -23,7 +23,7 @@ pub(crate) struct AddressBook {
     seeds: Vec<SocketAddr>,
     /// The nodes behind NAT, with their private addresses, at which only their neighbors can dial them.
     behind_nat: HashMap<NodeId, SocketAddr>,
-    /// See [`Shared::relays`](vswitch_state::Shared::relays).
+    /// See [`Shared::relays`](vswitch_state::Shared::relays). It is `None` until a joining node has the cluster state.
     pub(crate) designated_relays: Option<Vec<NodeId>>,
     /// Whether this node has had no leader for so long that the relays may have changed.
     pub(crate) is_outdated: bool,

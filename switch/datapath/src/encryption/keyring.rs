@@ -67,7 +67,7 @@ pub struct Keyring {
     may_pack: bool,
     may_idle: bool,
     /// See [`Keyring::set_relays`].
-    designated: Option<Vec<NodeId>>,
+    designated: Vec<NodeId>,
     /// The relays that this node can use.
     relays: Vec<Relay>,
     /// Time until which this node forwards for others, which is extended while it is not behind NAT.
@@ -87,7 +87,7 @@ impl Keyring {
             has_changed: false,
             may_pack: false,
             may_idle: false,
-            designated: None,
+            designated: Vec::new(),
             relays: Vec::new(),
             relays_until: None,
             paces_first_calls: false,
@@ -304,7 +304,7 @@ impl Keyring {
         self.has_changed |= self.relays_until.take_if(|until| now >= *until).is_some();
 
         self.choose_relays(now, is_behind_nat);
-        let designated = self.designated.as_deref();
+        let designated = &self.designated;
         let uses_spares = self.relays.iter().any(|relay| !is_relay(designated, &relay.node, false));
 
         // The fault may be on the way to the relays. For example, they must learn a new address before they forward anything.
@@ -320,12 +320,15 @@ impl Keyring {
             let is_sparse = (is_behind_nat || peer.is_behind_nat)
                 && !is_designated
                 && !is_relay(designated, &local.node, is_behind_nat);
-            let pace_min = match designated {
-                _ if is_peer_relay && needs_relays => Pace::Unanswered,
+            let pace_min = if is_peer_relay && needs_relays {
+                Pace::Unanswered
+            } else if is_sparse && !uses_spares && peer.may_rest(now) {
                 // The peer need not keep a path to a spare relay open.
-                Some(_) if is_sparse && !uses_spares && peer.may_rest(now) => Pace::Dormant,
-                _ if self.may_idle => Pace::Idle,
-                _ => Pace::Active,
+                Pace::Dormant
+            } else if self.may_idle {
+                Pace::Idle
+            } else {
+                Pace::Active
             };
 
             let mut interval_max = peer.watch_interval.unwrap_or(Duration::MAX);
@@ -342,8 +345,8 @@ impl Keyring {
                 is_peer_behind_nat: peer.is_behind_nat,
                 is_behind_nat,
                 is_sparse,
-                is_peer_relay: is_peer_relay && designated.is_some(),
-                relays: if is_sparse || designated.is_some() { &self.relays } else { &[] },
+                is_peer_relay,
+                relays: &self.relays,
             };
             self.has_changed |= peer.poll(now, ways, pace_min, &mut send);
         }
@@ -354,9 +357,11 @@ impl Keyring {
         let ordinary = self.peers.iter().filter(|(_, peer)| !peer.is_behind_nat);
         let answering = ordinary.filter_map(|(node, peer)| peer.as_relay(*node));
 
-        let designated = self.designated.as_deref().unwrap_or_default();
-        let mut relays: Vec<Relay> =
-            answering.clone().filter(|relay| designated.contains(&relay.node)).take(RELAYS_MAX).collect();
+        let mut relays: Vec<Relay> = answering
+            .clone()
+            .filter(|relay| self.designated.contains(&relay.node))
+            .take(RELAYS_MAX)
+            .collect();
         if relays.is_empty() {
             relays.extend(answering.take(UNDESIGNATED_RELAYS_MAX));
         }
@@ -403,16 +408,13 @@ impl Keyring {
         self.may_idle = may_idle;
     }
 
-    /// Sets the nodes that relay between any two members, which every member must understand. With `None`, every node that is not
-    /// behind NAT relays, but only between nodes that are.
-    pub fn set_relays(&mut self, nodes: Option<Vec<NodeId>>) {
-        self.has_changed |= self.designated != nodes;
+    /// Sets the nodes that relay between any two members.
+    pub fn set_relays(&mut self, nodes: Vec<NodeId>) {
         self.designated = nodes;
     }
 
     fn table(&self) -> KeyTable {
         let mut table = KeyTable::new(self.local.map(|local| local.node), self.may_pack);
-        table.may_relay_all = self.designated.is_some();
         let is_behind_nat = self.local.is_some_and(|local| local.is_behind_nat);
 
         for (&node, peer) in &self.peers {
@@ -448,8 +450,7 @@ impl Keyring {
 
         let mut table = RelayTable::default();
         for (node, peer, target) in direct {
-            let is_served = peer.is_behind_nat || self.designated.is_some();
-            if !is_served || owners.get(&target.address).is_some_and(|owner| *owner != node) {
+            if owners.get(&target.address).is_some_and(|owner| *owner != node) {
                 continue;
             }
 
@@ -467,8 +468,8 @@ impl Keyring {
     }
 }
 
-fn is_relay(designated: Option<&[NodeId]>, node: &NodeId, is_behind_nat: bool) -> bool {
-    !is_behind_nat && designated.is_none_or(|nodes| nodes.contains(node))
+fn is_relay(designated: &[NodeId], node: &NodeId, is_behind_nat: bool) -> bool {
+    !is_behind_nat && designated.contains(node)
 }
 
 impl fmt::Debug for Keyring {

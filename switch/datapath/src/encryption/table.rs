@@ -95,8 +95,6 @@ pub struct KeyTable {
     node: Option<NodeId>,
     /// Whether every peer understands packed packets.
     may_pack: bool,
-    /// Whether packets may also be relayed between nodes that are not behind NAT.
-    pub(super) may_relay_all: bool,
     sending: Map<IpAddr, PeerKeys>,
     receiving: Map<KeyIndex, (Arc<Association>, Sender)>,
     pub(super) relayed: RelayTable,
@@ -271,10 +269,8 @@ impl<Reject: FnMut(Rejected), Output: FnMut(Target, &[u8], usize)> Decryption<'_
         let (association, sender) = found.ok_or(Rejected::NoKey)?;
         // All packets of a message have the same source address and port. Unless that is a relay, a packet with another node's key is
         // spoofed.
-        let is_valid = match self.receiver() {
-            Some(_) => sender.crosses_nat || table.may_relay_all,
-            None => self.accepted.is_none_or(|(first, _)| first == sender.vtep),
-        };
+        let is_valid =
+            self.receiver().is_some() || self.accepted.is_none_or(|(first, _)| first == sender.vtep);
         if !is_valid {
             return Err(Rejected::NotAuthentic);
         }

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use vswitch_proto::address::{is_public, is_vtep};
 use vswitch_proto::command::{NODE_PREFIXES_MAX, NodeInfo, Role};
 use vswitch_proto::id::{EndpointId, NodeId};
-use vswitch_proto::wire::encrypted::RELAYING_LEVEL;
 
 use super::{NODES_MAX, Rejected, Shared, SharedApplied, VERSION_BYTES_MAX, VOTERS_MAX};
 
@@ -84,15 +83,11 @@ impl Shared {
     }
 
     /// Returns the nodes that relay between any two others: the voters and, if those are few, the oldest learners that are not behind
-    /// NAT. Returns `None` below [`RELAYING_LEVEL`].
-    pub fn relays(&self) -> Option<Vec<NodeId>> {
-        if self.level < RELAYING_LEVEL {
-            return None;
-        }
-
+    /// NAT.
+    pub fn relays(&self) -> Vec<NodeId> {
         let missing = RELAYS_MIN.saturating_sub(self.voters().count());
         let learners = self.nodes().filter(|node| node.role == Role::Learner && !node.info.is_behind_nat);
-        Some(self.voters().chain(learners.take(missing)).map(|node| node.id).collect())
+        self.voters().chain(learners.take(missing)).map(|node| node.id).collect()
     }
 
     /// Returns the learners to promote once they have caught up, in promotion order. Empty if the cluster has the maximum number

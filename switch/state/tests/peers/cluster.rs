@@ -169,7 +169,7 @@ impl Cluster {
 
     /// Returns the designated relays, as far as a node knows them.
     pub fn relays(&self, of: usize) -> Vec<usize> {
-        self.nodes[of].shared.relays().unwrap().into_iter().map(index).collect()
+        self.nodes[of].shared.relays().into_iter().map(index).collect()
     }
 
     /// Whether the transport can deliver a call. Between two ordinary nodes, it relays only if `may_relay` is set.

@@ -169,10 +169,6 @@ fn homes_find_each_other_after_new_addresses_lost_relays_and_restarts() {
     for seed in 0..18 {
         let limits = Limits { renew_after: Duration::from_secs(100 + seed % 2 * 3500), ..Limits::default() };
         let mut network = Network::with_homes(2, &[0, seed as usize % 2, 3], limits, seed);
-        if seed >= 12 {
-            network.relays = None;
-            (1..=5).for_each(|node| network.start(node));
-        }
         (network.fault_percent, network.delay_ms_max) = (seed % 4 * 10, 1 + seed % 5 * 100);
         for step in 0..60 {
             let (node, router) = (1 + network.below(5) as u8, network.below(4) as usize);

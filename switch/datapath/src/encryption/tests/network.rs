@@ -90,7 +90,7 @@ pub(super) struct Network {
     /// Additional delay of all packets to a node.
     pub(super) distances_ms: BTreeMap<u8, u64>,
     /// The designated relays, which nodes learn when they start.
-    pub(super) relays: Option<Vec<NodeId>>,
+    pub(super) relays: Vec<NodeId>,
     /// Frames that were sent, or could not be sent, and have not arrived.
     pub(super) missing: BTreeSet<u64>,
     /// Length of the frames that are sent.
@@ -141,7 +141,7 @@ impl Network {
             cut: BTreeSet::new(),
             masqueraded: BTreeSet::new(),
             distances_ms: BTreeMap::new(),
-            relays: Some((1..=servers.min(3)).map(|node| NodeId(node.into())).collect()),
+            relays: (1..=servers.min(3)).map(|node| NodeId(node.into())).collect(),
             missing: BTreeSet::new(),
             frame_bytes: 16,
             routers: (0..4).map(|index| Router::new([203, 0, 113, index].into(), index % 2 == 1)).collect(),
@@ -296,9 +296,7 @@ impl Network {
 
     /// Whether two nodes can reach each other, directly or through a relay.
     pub(super) fn can_call(&self, from: u8, to: u8) -> bool {
-        let relays = self.nodes.keys().filter(|node| {
-            self.relays.as_ref().is_none_or(|relays| relays.contains(&NodeId(u64::from(**node))))
-        });
+        let relays = self.nodes.keys().filter(|node| self.relays.contains(&NodeId(u64::from(**node))));
         self.is_direct(from, to)
             || relays.into_iter().any(|relay| self.is_direct(from, *relay) && self.is_direct(*relay, to))
     }
