@@ -8,8 +8,7 @@
 //! is a VXLAN packet. In [`Lane::CONTROL`], it is an [`Echo`] message. The lane is part of the header, so neither kind of
 //! plaintext can be mistaken for the other.
 //!
-//! If `more` is not zero, the packet is *packed*: its plaintext is `more + 1` VXLAN packets of equal length. Nodes send such packets
-//! only from protocol level [`PACKING_LEVEL`] on.
+//! If `more` is not zero, the packet is *packed*: its plaintext is `more + 1` VXLAN packets of equal length.
 //!
 //! A packet that a third node must relay has the version 2, and the ID of its receiver in place of the zeros. These four bytes are
 //! authenticated as if they were those of version 1, so a sender can choose a path after encrypting.
@@ -29,11 +28,6 @@ pub const OVERHEAD_BYTES: usize = HEADER_BYTES + TAG_BYTES;
 const PREFIX: [u8; 4] = [1, 0, 0, 0];
 const RELAYED: u8 = 2;
 const COUNTER_BITS: u32 = 48;
-
-/// Lowest protocol level at which every node understands packed packets.
-pub const PACKING_LEVEL: u8 = 14;
-/// Lowest protocol level at which every node keeps the keys of a peer that is silent for two minutes.
-pub const IDLING_LEVEL: u8 = 15;
 
 /// Marks a packet as one that must be relayed to `receiver`.
 ///

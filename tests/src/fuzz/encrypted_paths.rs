@@ -58,7 +58,6 @@ impl Node {
         };
         let mut keyring = Keyring::new(SystemRandom::new(), Limits::default());
         keyring.configure(now, Some(local), NODES.map(member));
-        keyring.allow_idling(true);
         let (table, public) = (KeyTable::default(), [203, 0, node as u8, 0].into());
         Node { keyring, table, is_connected: true, public, mappings: BTreeMap::new(), is_source_wrong: false }
     }

@@ -48,7 +48,6 @@ impl Pair {
             };
             let mut keyring = Keyring::new(SystemRandom::new(), Limits::default());
             keyring.configure(now, Some(local), [peer]);
-            keyring.allow_packing(true);
             keyring
         });
         let Some(Action::Call { node, request }) = two.poll(now).pop() else { panic!("node 2 calls") };

@@ -18,7 +18,6 @@ use vswitch_dataplane::underlay::{Underlay, UnderlayConfig, UnderlayError};
 use vswitch_proto::api::{EncryptedPeers, Node, ProblemArea, Severity};
 use vswitch_proto::id::{Name, NodeId};
 use vswitch_proto::wire::encapsulation::Encapsulation;
-use vswitch_proto::wire::encrypted::{IDLING_LEVEL, PACKING_LEVEL};
 use vswitch_state::Snapshot;
 use vswitch_state::peers::report::{self, EncryptionMonitor};
 use vswitch_sys::lock;
@@ -188,8 +187,6 @@ fn drive<T>(daemon: &Arc<Daemon>, work: impl FnOnce(&mut Keyring, Instant) -> T)
         state.keyring.redirect(now, node.id, alternates.get(&node.id).copied().filter(applies));
     }
 
-    state.keyring.allow_packing(seen.shared.level() >= PACKING_LEVEL);
-    state.keyring.allow_idling(seen.shared.level() >= IDLING_LEVEL);
     state.keyring.set_relays(seen.shared.relays());
 
     let trust_changes = daemon.cluster.key_exchange().trust_changes();

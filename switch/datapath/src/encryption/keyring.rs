@@ -64,8 +64,6 @@ pub struct Keyring {
     peers: BTreeMap<NodeId, Peer>,
     /// Whether the last published table is out of date.
     has_changed: bool,
-    may_pack: bool,
-    may_idle: bool,
     /// See [`Keyring::set_relays`].
     designated: Vec<NodeId>,
     /// The relays that this node can use.
@@ -85,8 +83,6 @@ impl Keyring {
             local: None,
             peers: BTreeMap::new(),
             has_changed: false,
-            may_pack: false,
-            may_idle: false,
             designated: Vec::new(),
             relays: Vec::new(),
             relays_until: None,
@@ -325,10 +321,8 @@ impl Keyring {
             } else if is_sparse && !uses_spares && peer.may_rest(now) {
                 // The peer need not keep a path to a spare relay open.
                 Pace::Dormant
-            } else if self.may_idle {
-                Pace::Idle
             } else {
-                Pace::Active
+                Pace::Idle
             };
 
             let mut interval_max = peer.watch_interval.unwrap_or(Duration::MAX);
@@ -398,23 +392,13 @@ impl Keyring {
         Exchange::begin(local, role, index, &*self.random)
     }
 
-    /// Sets whether several small frames may share a packet, which every member must understand.
-    pub fn allow_packing(&mut self, may_pack: bool) {
-        self.has_changed |= std::mem::replace(&mut self.may_pack, may_pack) != may_pack;
-    }
-
-    /// Sets whether idle peers may be probed rarely, which requires that every member keeps unused associations for long enough.
-    pub fn allow_idling(&mut self, may_idle: bool) {
-        self.may_idle = may_idle;
-    }
-
     /// Sets the nodes that relay between any two members.
     pub fn set_relays(&mut self, nodes: Vec<NodeId>) {
         self.designated = nodes;
     }
 
     fn table(&self) -> KeyTable {
-        let mut table = KeyTable::new(self.local.map(|local| local.node), self.may_pack);
+        let mut table = KeyTable::new(self.local.map(|local| local.node));
         let is_behind_nat = self.local.is_some_and(|local| local.is_behind_nat);
 
         for (&node, peer) in &self.peers {

@@ -93,8 +93,6 @@ impl Target {
 pub struct KeyTable {
     /// This node's ID.
     node: Option<NodeId>,
-    /// Whether every peer understands packed packets.
-    may_pack: bool,
     sending: Map<IpAddr, PeerKeys>,
     receiving: Map<KeyIndex, (Arc<Association>, Sender)>,
     pub(super) relayed: RelayTable,
@@ -132,8 +130,8 @@ pub struct Plaintext {
 }
 
 impl KeyTable {
-    pub(super) fn new(node: Option<NodeId>, may_pack: bool) -> KeyTable {
-        KeyTable { node, may_pack, ..KeyTable::default() }
+    pub(super) fn new(node: Option<NodeId>) -> KeyTable {
+        KeyTable { node, ..KeyTable::default() }
     }
 
     pub(super) fn insert(
@@ -162,14 +160,7 @@ impl KeyTable {
         let newest = peer.associations.iter().rfind(|association| association.is_confirmed());
         let association = newest.filter(|newest| now < newest.expires_at).ok_or(SendError::NoKey)?;
         let target = peer.target.unwrap_or(Target::plain(association.address));
-        Ok(Route {
-            association,
-            target,
-            may_pack: self.may_pack,
-            path_mtu: peer.path_mtu,
-            sent: &peer.sent,
-            now,
-        })
+        Ok(Route { association, target, path_mtu: peer.path_mtu, sent: &peer.sent, now })
     }
 
     /// Decrypts a received message in place. The message is one packet, or several packets of `segment_bytes` each that the kernel
@@ -401,7 +392,6 @@ impl fmt::Debug for SendBuffer {
 pub struct Route<'t> {
     association: &'t Association,
     target: Target,
-    may_pack: bool,
     path_mtu: Option<u32>,
     sent: &'t Sent,
     now: Instant,
@@ -424,11 +414,7 @@ impl Route<'_> {
         let count = datagrams.count();
         let each = datagrams.bytes_each().max(1);
         let room = PACKED_BYTES_MAX.min(self.inner_mtu().unwrap_or(u32::MAX) as usize);
-        if self.may_pack && datagrams.bytes() == count * each {
-            (room / each).clamp(1, count.max(1))
-        } else {
-            1
-        }
+        if datagrams.bytes() == count * each { (room / each).clamp(1, count.max(1)) } else { 1 }
     }
 
     /// Encrypts a batch of VXLAN packets and passes the result to `send`, which must send it to [`Route::target`] from the

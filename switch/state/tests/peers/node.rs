@@ -136,7 +136,6 @@ impl Node {
 
         let daemon = &mut self.daemon;
         daemon.keyring.configure(now, Some(local), members);
-        daemon.keyring.allow_idling(true);
         daemon.keyring.set_relays(self.shared.relays());
         daemon.poll_keyring_at = now;
 

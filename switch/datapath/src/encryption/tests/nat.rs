@@ -43,7 +43,7 @@ fn a_new_source_address_is_used_only_after_it_has_answered() {
 
 #[test]
 fn a_relay_forwards_only_between_members() {
-    let mut table = KeyTable::new(Some(NodeId(1)), true);
+    let mut table = KeyTable::new(Some(NodeId(1)));
     [2, 3]
         .into_iter()
         .for_each(|host| table.relayed.insert(NodeId(host.into()), Target::plain(address(host))));
@@ -64,7 +64,7 @@ fn a_relay_forwards_only_between_members() {
 
 #[test]
 fn a_relay_forwards_frames_in_batches_and_echoes_alone() {
-    let mut table = KeyTable::new(Some(NodeId(1)), true);
+    let mut table = KeyTable::new(Some(NodeId(1)));
     [2, 3]
         .into_iter()
         .for_each(|host| table.relayed.insert(NodeId(host.into()), Target::plain(address(host))));

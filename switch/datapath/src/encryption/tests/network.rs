@@ -173,7 +173,6 @@ impl Network {
     /// Starts or restarts a node.
     pub(super) fn start(&mut self, node: u8) {
         let mut keyring = Keyring::new(SystemRandom::new(), self.limits);
-        keyring.allow_idling(true);
         keyring.set_relays(self.relays.clone());
         self.nodes.insert(node, Node { keyring, table: KeyTable::default(), poll_at: self.now });
         let is_behind_nat = |node| self.homes.contains_key(&node);
