@@ -159,8 +159,6 @@ pub struct Echo {
 /// The address to which an echo reply is sent, so that a request and its reply test the same kind of path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplyTo {
-    /// The sender has version 0.5.0 or older, for which this field is padding. The reply goes to the source if either node is behind NAT.
-    Unspecified = 0,
     /// The source of the request. Both packets leave from the port on which their sender receives.
     Source = 1,
     /// The address in the requester's key offer. Both packets leave from other ports.
@@ -173,12 +171,12 @@ impl Echo {
 
     /// Parses a plaintext of [`Lane::CONTROL`]. Returns `None` for other types of messages, which later versions may add.
     pub fn parse(plaintext: &[u8]) -> Option<Echo> {
-        let (fields, rest) = plaintext.split_first_chunk::<10>()?;
-        let [kind @ (0 | 1), is_probe @ (0 | 1), sequence @ ..] = *fields else { return None };
-        let reply_to = match rest.first() {
-            Some(1) => ReplyTo::Source,
-            Some(2) => ReplyTo::Offered,
-            _ => ReplyTo::Unspecified,
+        let fields = plaintext.first_chunk::<{ Echo::BYTES }>()?;
+        let [kind @ (0 | 1), is_probe @ (0 | 1), sequence @ .., reply_to] = *fields else { return None };
+        let reply_to = match reply_to {
+            1 => ReplyTo::Source,
+            2 => ReplyTo::Offered,
+            _ => return None,
         };
 
         Some(Echo {
@@ -252,17 +250,16 @@ mod tests {
 
     #[test]
     fn an_echo_is_read_and_written() {
-        let padded = [0, 1, 0, 0, 0, 0, 0, 0, 1, 2, 0, 0, 0];
-        let echo = Echo { is_reply: false, is_probe: true, sequence: 258, reply_to: ReplyTo::Unspecified };
+        let padded = [0, 1, 0, 0, 0, 0, 0, 0, 1, 2, 1, 0, 0];
+        let echo = Echo { is_reply: false, is_probe: true, sequence: 258, reply_to: ReplyTo::Source };
         assert_eq!(Echo::parse(&padded), Some(echo));
         assert_eq!(echo.to_bytes(), padded[..Echo::BYTES]);
-        assert_eq!(Echo::parse(&padded[..10]), Some(echo), "older versions send ten bytes");
-        assert_eq!(Echo::parse(&padded[..9]), None);
+        assert_eq!(Echo::parse(&padded[..10]), None);
         for (reply_to, byte) in [(ReplyTo::Source, 1), (ReplyTo::Offered, 2)] {
             let bytes = [0, 1, 0, 0, 0, 0, 0, 0, 1, 2, byte];
             assert_eq!(Echo { reply_to, ..echo }.to_bytes(), bytes);
             assert_eq!(Echo::parse(&bytes), Some(Echo { reply_to, ..echo }));
         }
-        assert_eq!(Echo::parse(&[8, 0, 0, 0, 0, 0, 1, 0, 0, 0]), None, "a VXLAN packet is not an echo");
+        assert_eq!(Echo::parse(&[8, 0, 0, 0, 0, 0, 1, 0, 0, 0, 1]), None, "a VXLAN packet is not an echo");
     }
 }

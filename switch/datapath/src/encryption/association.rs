@@ -235,8 +235,6 @@ pub(super) struct Echoes {
     pub(super) replies: [Option<(u64, Instant)>; CANDIDATES_MAX],
     /// Source address of the latest request that was not relayed, and that may have left from the peer's receiving port.
     pub(super) source: Option<SocketAddr>,
-    /// Whether the latest echo packet was from a version that ignores [`Echo::reply_to`].
-    pub(super) is_peer_older: Option<bool>,
 }
 
 #[derive(Debug, Default)]

@@ -117,8 +117,6 @@ pub(super) struct Peer {
     pub(super) redirect: Option<SocketAddr>,
     /// Source address of the latest direct request.
     pub(super) source: Option<SocketAddr>,
-    /// Whether the peer ignores [`Echo::reply_to`].
-    is_older: bool,
     /// See [`Keyring::watch`](super::Keyring::watch).
     pub(super) watch_interval: Option<Duration>,
     /// Time before which the peer is called only if it is needed.
@@ -158,7 +156,6 @@ impl Peer {
             dense_at: None,
             redirect: None,
             source: None,
-            is_older: false,
             watch_interval: None,
             first_call_at: now,
             reach: Reach::new(now),
@@ -320,15 +317,13 @@ impl Peer {
         self.echo_pace = if is_back { Pace::Unanswered } else { self.pace };
         let requests = self.find_path(now, ways);
 
-        // An older relay expects the packets to forward from the source of the latest request, whatever its kind.
-        let needs_single_port = self.is_older && ways.is_peer_relay;
         let mut request = |association: &Association, target: Target, is_probe, sequence, bytes| {
             let reply_to = if target.crosses_nat { ReplyTo::Source } else { ReplyTo::Offered };
             let echo = Echo { is_reply: false, is_probe, sequence, reply_to };
             let mut packet = vec![0; bytes];
             if association.encrypt_echo(now, echo, &mut packet).is_some() {
                 target.mark(&mut packet);
-                send(Target { crosses_nat: target.crosses_nat || needs_single_port, ..target }, packet);
+                send(target, packet);
             }
         };
         for association in self.probed_association().into_iter().chain(self.unconfirmed_association(now)) {
@@ -410,7 +405,6 @@ impl Peer {
         let mut source = None;
         for entry in &self.entries {
             let echoes = std::mem::take(&mut *entry.association.echoes());
-            self.is_older = echoes.is_peer_older.unwrap_or(self.is_older);
             replies.extend(echoes.replies.into_iter().flatten());
             source = echoes.source.or(source);
         }

@@ -348,11 +348,10 @@ impl<Reject: FnMut(Rejected), Output: FnMut(Target, &[u8], usize)> Decryption<'_
         echo: Option<Echo>,
     ) {
         let Some(echo) = echo else { return };
-        association.echoes().is_peer_older = Some(echo.reply_to == ReplyTo::Unspecified);
         if echo.is_reply {
             return association.record_reply(self.now, echo);
         }
-        if !is_relayed && echo.reply_to != ReplyTo::Offered {
+        if !is_relayed && echo.reply_to == ReplyTo::Source {
             association.echoes().source = Some(self.source);
         }
 
@@ -360,8 +359,7 @@ impl<Reject: FnMut(Rejected), Output: FnMut(Target, &[u8], usize)> Decryption<'_
         let target = match echo.reply_to {
             _ if is_relayed => Target { relayed_to: Some(sender.node), ..back },
             ReplyTo::Source => back,
-            ReplyTo::Unspecified if sender.crosses_nat => back,
-            ReplyTo::Unspecified | ReplyTo::Offered => Target::plain(association.address),
+            ReplyTo::Offered => Target::plain(association.address),
         };
 
         let mut packet = [0; ECHO_PACKET_BYTES];

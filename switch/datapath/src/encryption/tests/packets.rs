@@ -131,28 +131,6 @@ fn packets_match_the_test_vectors() {
 }
 
 #[test]
-fn the_shorter_echoes_of_version_0_5_confirm_keys() {
-    let aes = [
-        "0100000022222222200000000000000024bc9d953851ec3925eec0b9ebd3052f70d563f9d24393be9298",
-        "010000001111111120000000000000000c84b305ecbdb24afe8036268bd2669a3c65b2b93a47184cd94d",
-    ];
-    let chacha = [
-        "01000000222222222000000000000000d1265f6a9d405e143a1791a67dbf49781f27d6fec10fb5a472fb",
-        "01000000111111112000000000000000b8c28c966f48d617d745eee8ec5c80661bc3ac30e66609fa3147",
-    ];
-    let bytes = |hex: &str| -> Vec<u8> {
-        (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect()
-    };
-
-    for (has_aes, [request, reply]) in [(true, aes), (false, chacha)] {
-        let pair = with_fixed_keys(has_aes);
-        assert_eq!(pair.receive(&bytes(request)).replies.len(), 1);
-        assert_eq!(receive(&pair.one, pair.now, &bytes(reply), None), Received::default());
-        assert_eq!(pair.receive(&pair.send(5, b"frame")).frames, [b"frame"]);
-    }
-}
-
-#[test]
 fn debug_output_does_not_depend_on_the_keys() {
     let [aes, chacha] = [true, false].map(|has_aes| format!("{:?}", with_fixed_keys(has_aes).one));
     assert_eq!(aes, chacha);
