@@ -66,9 +66,6 @@ pub struct Tables {
     pub ready_replicas: Set<PortId>,
     /// Tunnel endpoints of the cluster's other nodes.
     pub vteps: Set<IpAddr>,
-    /// The tunnel endpoints in `vteps` that handle ECN marks in the outer header (RFC 6040). Older versions of vswitchd ignore
-    /// the marks.
-    pub marked_vteps: Set<IpAddr>,
     /// Maximum size of an inner IP packet plus its VLAN tags that fits into a VXLAN packet, in bytes.
     pub tunnel_mtu: u32,
     pub outside: Arc<Outside>,
@@ -147,7 +144,7 @@ impl Tables {
     /// Returns the outer ECN field for a packet to a tunnel endpoint, given the inner field `ecn` (RFC 6040 section 4.1).
     #[inline]
     pub fn outer_ecn(&self, vtep: IpAddr, ecn: Ecn) -> Ecn {
-        if ecn != Ecn::NotEct && self.marked_vteps.contains(&vtep) { ecn } else { Ecn::NotEct }
+        if ecn != Ecn::NotEct && self.vteps.contains(&vtep) { ecn } else { Ecn::NotEct }
     }
 
     /// Returns whether VLAN-tagged frames may pass to and from this tunnel endpoint. Cluster nodes always support them. A static

@@ -244,7 +244,7 @@ fn outdated_tables(view: View<'_>, found: &Tables, wanted: &Tables) -> Vec<Strin
         ("partitions", found.partitions != wanted.partitions),
         ("DNS servers", found.resolvers != wanted.resolvers),
         ("the names of labs", found.labs != wanted.labs),
-        ("tunnel endpoints", (&found.vteps, &found.marked_vteps) != (&wanted.vteps, &wanted.marked_vteps)),
+        ("tunnel endpoints", found.vteps != wanted.vteps),
         ("the MTU between hosts", found.tunnel_mtu != wanted.tunnel_mtu),
         ("addresses of this host", found.outside != wanted.outside),
     ] {

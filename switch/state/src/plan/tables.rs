@@ -20,9 +20,6 @@ mod members;
 mod partitions;
 mod resolvers;
 
-/// Lowest protocol level at which nodes process the outer ECN field of received VXLAN packets.
-const MARKS_LEVEL: u8 = 8;
-
 /// Builds all tables of `view` from scratch.
 pub fn tables(view: View<'_>, settings: &Settings) -> Tables {
     update(view, view, &Tables::default(), settings)
@@ -31,8 +28,7 @@ pub fn tables(view: View<'_>, settings: &Settings) -> Tables {
 /// Builds the tables for `new` by updating `known`, the tables for `old`. Only networks that differ between the views are
 /// visited.
 pub(super) fn update(old: View<'_>, new: View<'_>, known: &Tables, settings: &Settings) -> Tables {
-    let peers = || new.shared.nodes().filter(|node| node.id != new.me);
-    let marking_peers = peers().filter(|node| node.info.levels.newest >= MARKS_LEVEL);
+    let peers = new.shared.nodes().filter(|node| node.id != new.me);
     let mut tables = Tables {
         networks: known.networks.clone(),
         ports: known.ports.clone(),
@@ -43,8 +39,7 @@ pub(super) fn update(old: View<'_>, new: View<'_>, known: &Tables, settings: &Se
         second_targets: known.second_targets.clone(),
         partitions: known.partitions.clone(),
         ready_replicas: new.ready_ports().collect(),
-        vteps: peers().map(|node| node.info.vtep).collect(),
-        marked_vteps: marking_peers.map(|node| node.info.vtep).collect(),
+        vteps: peers.map(|node| node.info.vtep).collect(),
         tunnel_mtu: settings.tunnel_mtu(new, Encapsulation::Vxlan),
         outside: Arc::clone(&known.outside),
     };
