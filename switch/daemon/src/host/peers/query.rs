@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use vswitch_consensus::observer::Unobserved;
@@ -24,12 +23,6 @@ type Leases = Vec<(EndpointId, MacAddr)>;
 enum Query {
     /// Requests a [`Status`]. A node whose copy of the cluster's state may be out of date lists the leases that it knows.
     Replicas(Option<Leases>),
-    /// Requests only [`ReplicaStatus::gone`], as version 0.5.0 does.
-    Gone,
-    /// Like [`Query::Gone`], with a list of leases.
-    GoneAmong { leases: Leases },
-    /// Checks that the node is running, as versions before 0.5.0 do.
-    Ping,
 }
 
 /// The reply to [`Query::Replicas`].
@@ -37,7 +30,7 @@ enum Query {
 struct Status {
     #[serde(flatten)]
     replicas: ReplicaStatus,
-    /// See [`Answer::lacks_vxlan`]. Version 0.6.0 does not send this.
+    /// See [`Answer::lacks_vxlan`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     lacks_vxlan: bool,
     /// Whether the node's configuration is the reason for `lacks_vxlan`. Versions up to 1.0.0-rc.1 do not send this.
@@ -51,18 +44,12 @@ pub(super) async fn ask(daemon: &Daemon, node: NodeId, mut leases: Option<Leases
         leases.truncate(LEASES_MAX);
     }
 
-    if let Reply::Known(Status { replicas, lacks_vxlan, .. }) =
-        send(&daemon.cluster, node, &Query::Replicas(leases.clone())).await?
-    {
-        return Some(Answer { replicas, returns_echoes: true, lacks_vxlan });
+    match send(&daemon.cluster, node, &Query::Replicas(leases)).await? {
+        Reply::Known(Status { replicas, lacks_vxlan, .. }) => {
+            Some(Answer { replicas, returns_echoes: true, lacks_vxlan })
+        }
+        Reply::Starting => Some(Answer::default()),
     }
-
-    let older = leases.map_or(Query::Gone, |leases| Query::GoneAmong { leases });
-    let mut answer = Answer::default();
-    if let Reply::Known(gone) = send(&daemon.cluster, node, &older).await? {
-        answer.replicas.gone = gone;
-    }
-    Some(answer)
 }
 
 /// Asks a node about its replicas, to learn whether it is running. A relay tells a node that is off from one that is only cut off from
@@ -86,35 +73,28 @@ pub async fn ask_about_vxlan(cluster: &ClusterHandle, node: NodeId) -> PeerVxlan
     }
 }
 
-enum Reply<T> {
-    Known(T),
-    /// The node does not know the query.
-    Unknown,
+enum Reply {
+    Known(Status),
+    /// The node has just started, and answers no queries yet.
+    Starting,
 }
 
-async fn send<T: DeserializeOwned>(cluster: &ClusterHandle, node: NodeId, query: &Query) -> Option<Reply<T>> {
+async fn send(cluster: &ClusterHandle, node: NodeId, query: &Query) -> Option<Reply> {
     let query = serde_json::to_vec(query).ok()?;
     match timeout(OBSERVE_TIMEOUT, cluster.observe(node, query)).await.ok()? {
         Ok(reply) => serde_json::from_slice(&reply).ok().map(Reply::Known),
-        Err(Unobserved::Older(_)) => Some(Reply::Unknown),
+        Err(Unobserved::Older(_)) => Some(Reply::Starting),
         Err(Unobserved::Silent(_)) => None,
     }
 }
 
 /// Answers another node's query. Returns `None` if the query is not about replicas. Blocks briefly.
 pub fn answer(daemon: &Daemon, query: &[u8]) -> Option<Vec<u8>> {
-    let reply = match serde_json::from_slice(query).ok()? {
-        Query::Replicas(leases) => {
-            let replicas = ReplicaStatus { gone: gone(daemon, leases), unhealthy: unhealthy(daemon) };
-            let lacks_vxlan = !daemon.dataplane.has_underlay();
-            let requires_encryption = daemon.config.requires_encryption;
-            serde_json::to_vec(&Status { replicas, lacks_vxlan, requires_encryption })
-        }
-        Query::Gone => serde_json::to_vec(&gone(daemon, None)),
-        Query::GoneAmong { leases } => serde_json::to_vec(&gone(daemon, Some(leases))),
-        Query::Ping => serde_json::to_vec(&()),
-    };
-    reply.ok()
+    let Query::Replicas(leases) = serde_json::from_slice(query).ok()?;
+    let replicas = ReplicaStatus { gone: gone(daemon, leases), unhealthy: unhealthy(daemon) };
+    let lacks_vxlan = !daemon.dataplane.has_underlay();
+    let requires_encryption = daemon.config.requires_encryption;
+    serde_json::to_vec(&Status { replicas, lacks_vxlan, requires_encryption }).ok()
 }
 
 fn gone(daemon: &Daemon, known: Option<Leases>) -> BTreeSet<EndpointId> {
@@ -146,27 +126,7 @@ mod tests {
 
     #[test]
     fn queries_and_replies_keep_their_format() {
-        let queries = [Query::Ping, Query::Gone, Query::GoneAmong { leases: vec![] }, Query::Replicas(None)];
-        assert_eq!(
-            serde_json::to_string(&queries).unwrap(),
-            r#"["ping","gone",{"gone_among":{"leases":[]}},{"replicas":null}]"#
-        );
+        assert_eq!(serde_json::to_string(&Query::Replicas(None)).unwrap(), r#"{"replicas":null}"#);
         assert_eq!(serde_json::to_string(&Status::default()).unwrap(), "{}");
-    }
-
-    #[test]
-    fn version_0_6_and_this_one_read_the_status_of_each_other() {
-        let replicas = ReplicaStatus { gone: [EndpointId([7; 32])].into(), ..ReplicaStatus::default() };
-        let new = serde_json::to_vec(&Status {
-            replicas: replicas.clone(),
-            lacks_vxlan: true,
-            requires_encryption: true,
-        })
-        .unwrap();
-        assert_eq!(serde_json::from_slice::<ReplicaStatus>(&new).unwrap(), replicas);
-        assert!(serde_json::from_slice::<Status>(&new).unwrap().lacks_vxlan);
-
-        let old = serde_json::to_vec(&replicas).unwrap();
-        assert_eq!(serde_json::from_slice::<Status>(&old).unwrap(), Status { replicas, ..Status::default() });
     }
 }
