@@ -88,7 +88,7 @@ const DESCRIPTORS_MIN: u64 = 4096;
 pub struct Facts {
     /// Faults that the node found on its own host. Empty until the probe has finished.
     pub own: Diagnosis,
-    /// Whether `own` includes all problems that the node reports to `cluster health`.
+    /// Always `true`. Without it, 1.0.0-rc.1 would list this node's problems twice.
     pub is_complete: bool,
     pub underlay: Underlay,
 }
@@ -109,14 +109,10 @@ pub async fn doctor(control: &Control, all_paths: bool) -> Result<Diagnosis, Err
     all.findings.extend(exposure(&daemon.cluster.state(), &results));
 
     let mut known = health.findings;
-    for node in health.nodes {
-        for Problem { area, severity, message, .. } in node.problems {
-            // Versions up to 0.6.0 leave their problems as a member out of their findings.
-            let is_listed = all.complete.contains(&node.name)
-                || all.nodes.contains(&node.name) && area != ProblemArea::Cluster;
-            if !is_listed {
-                known.push(HealthFinding::new(severity, format!("node {}: {message}", node.name)));
-            }
+    // The findings of a node that has answered include its problems.
+    for node in health.nodes.into_iter().filter(|node| !all.nodes.contains(&node.name)) {
+        for Problem { severity, message, .. } in node.problems {
+            known.push(HealthFinding::new(severity, format!("node {}: {message}", node.name)));
         }
     }
     add_known(&mut all, known);
@@ -191,8 +187,7 @@ async fn probe_cluster(
 
     for (node, name, answer) in answers {
         match answer {
-            Ok(Facts { own, is_complete, underlay }) if underlay.is_over => {
-                all.complete.extend(is_complete.then(|| name.clone()));
+            Ok(Facts { own, underlay, .. }) if underlay.is_over => {
                 add_answer(&mut all, &name, Ok(own));
                 results.push(NodeProbes { node, name, underlay });
             }

@@ -16,8 +16,6 @@ pub struct Report {
     pub nodes: Vec<Name>,
     pub findings: Vec<Finding>,
     pub unseen: Vec<Unseen>,
-    /// The nodes whose findings include all problems that they report to `cluster health`.
-    pub complete: Vec<Name>,
 }
 
 /// The reason why a part of the cluster was not checked.
@@ -37,12 +35,7 @@ pub struct HealthFinding {
 
 impl From<Diagnosis> for Report {
     fn from(Diagnosis { nodes, findings, unseen }: Diagnosis) -> Report {
-        Report {
-            nodes,
-            findings,
-            unseen: unseen.into_iter().map(Unseen::Other).collect(),
-            complete: Vec::new(),
-        }
+        Report { nodes, findings, unseen: unseen.into_iter().map(Unseen::Other).collect() }
     }
 }
 

@@ -54,7 +54,7 @@ const ETHERNET_BYTES: u32 = ethernet::HEADER_BYTES as u32;
 /// Time for which a run with [`Scope::OneRound`] waits for its probes to arrive.
 const ARRIVAL_TIME: Duration = Duration::from_millis(100);
 
-/// The checks of a probe run. Older versions always run all checks.
+/// The checks of a probe run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Scope {
@@ -73,7 +73,7 @@ impl Scope {
     }
 }
 
-/// The nodes that one node probes, or `None` for all. Older versions always probe all.
+/// The nodes that one node probes, or `None` for all.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peers(pub Option<Vec<NodeId>>);
 
@@ -100,7 +100,7 @@ pub struct Underlay {
     pub mtu: u32,
     pub sent: Vec<Sent>,
     pub arrived: Vec<Arrived>,
-    /// Whether the node distinguishes probes sent by VXLAN devices from other probes. Older versions do not.
+    /// Always `true`. Without it, 1.0.0-rc.1 would not report lost probes of VXLAN devices.
     pub tells_devices: bool,
     /// Nodes whose probes were captured on the interface that carries the tunnels, before the firewall. This is collected only if
     /// some probes were not delivered.

@@ -190,9 +190,8 @@ fn lost(paths: &[Path<'_>]) -> Option<String> {
 /// Reports paths on which probes from vswitchd's sockets arrived, but probes from the kernel's VXLAN device did not.
 fn lost_by_device(paths: &[Path<'_>]) -> Option<String> {
     let is_lost = |path: &&Path<'_>| {
-        let is_reported = path.sent.is_by_device && path.to.underlay.tells_devices;
         let has_own_reason = path.arrived.is_none() || path.sent.other_source.is_some();
-        is_reported && path.arrived_by_device.is_none() && !has_own_reason
+        path.sent.is_by_device && path.arrived_by_device.is_none() && !has_own_reason
     };
     let lost: Vec<&Path<'_>> = paths.iter().filter(is_lost).collect();
     let port = lost.first()?.to.underlay.vtep?.port();
@@ -287,7 +286,6 @@ mod tests {
                 mtu: MTU,
                 sent: others().map(sent).collect(),
                 arrived: others().map(arrived).collect(),
-                tells_devices: true,
                 ..Underlay::default()
             };
             NodeProbes { node: NodeId(node), name: format!("host{node}").parse().unwrap(), underlay }
@@ -340,9 +338,6 @@ mod tests {
         by_device(&mut nodes);
         nodes[1].underlay.arrived.push(Arrived { is_by_device: true, packet_bytes: 128, ..arrived(1) });
         assert_eq!(from_probes(&nodes, Severity::Error), [], "they are short");
-        nodes[1].underlay.arrived.pop();
-        nodes[1].underlay.tells_devices = false;
-        assert_eq!(from_probes(&nodes, Severity::Error), [], "it is of an earlier version");
     }
 
     #[test]

@@ -65,8 +65,6 @@ fn explains_loss(node: &Node) -> bool {
 
 /// Returns the problems and the warnings that the probes show. A loss is only a warning if no network depends on such packets.
 fn judge(mut results: Vec<NodeProbes>, shared: &Shared) -> (Vec<String>, Vec<String>) {
-    // Only older versions look for a duplicate address here, and proxy ARP can look like one although all probes arrive.
-    results.iter_mut().for_each(|result| result.underlay.rival = None);
     let mut problems: Vec<String> = lost_encrypted(&results).into_iter().collect();
     let mut warnings = vxlan_faults(&results);
     if vxlan_severity(shared) == Severity::Warning {
