@@ -149,9 +149,6 @@ pub struct PublishedPort {
 }
 
 impl PublishedPort {
-    /// Protocol level that introduced [`PublishedPort::nodes`].
-    pub const NODES_LEVEL: u8 = 15;
-
     /// Whether the port is meant for the node with this name.
     pub fn is_for(&self, node: &Name) -> bool {
         self.nodes.is_empty() || self.nodes.contains(node)

@@ -225,7 +225,7 @@ fn own_conflict<'a>(
     }
 }
 
-/// Checks that the cluster can limit a port to the nodes that a request names. One existing node is enough, so that a container can
+/// Checks the nodes to which a request limits a port. One existing node is enough, so that a container can
 /// still start after another one has left the cluster.
 fn check_nodes(view: View<'_>, request: &PortRequest) -> Result<(), Error> {
     port_syntax::check_nodes(request).map_err(|message| error(ErrorKind::Invalid, message))?;
@@ -236,15 +236,6 @@ fn check_nodes(view: View<'_>, request: &PortRequest) -> Result<(), Error> {
             "cannot publish a port on node {first}, which is not in the cluster: see `vswitchctl node ls`"
         );
         return Err(error(ErrorKind::NotFound, message));
-    }
-
-    let needed = PublishedPort::NODES_LEVEL;
-    let level = view.shared.level();
-    if level < needed {
-        let message = format!(
-            "node= needs protocol level {needed}, but the cluster is at level {level}: see `vswitchctl cluster upgrade`"
-        );
-        return Err(error(ErrorKind::Conflict, message));
     }
 
     Ok(())

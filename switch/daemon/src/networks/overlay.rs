@@ -21,8 +21,8 @@ use vswitch_datapath::frame::headers::VLAN_TAG_BYTES;
 use vswitch_proto::command::options::{
     ENCRYPTED_OPTION, LAN_OPTION, MTU_MIN, MTU_OPTION, OptionValues, leaves_encryption_open,
 };
+use vswitch_proto::stored;
 use vswitch_proto::wire::encapsulation::Encapsulation;
-use vswitch_proto::{key_exchange, stored};
 use vswitch_state::Rejected;
 use vswitch_state::shared::{Shared, SharedApplied};
 
@@ -52,7 +52,6 @@ pub async fn create(control: &Control, request: NetworkCreate, id: RequestId) ->
         Some(before) => (before, Vec::new()),
         None => plan(control, request, id).await?,
     };
-    check_can_encrypt(&cluster.state(), &asked.command)?;
 
     let name = asked.command.name.clone();
     let is_encrypted_by_default =
@@ -76,21 +75,6 @@ pub async fn create(control: &Control, request: NetworkCreate, id: RequestId) ->
         }
         _ => Err(cluster_failed(ClusterError::Unexpected)),
     }
-}
-
-/// Checks that no node is too old for a requested encrypted network. Unlike the general check of the protocol level, this one names
-/// the nodes.
-fn check_can_encrypt(shared: &Shared, command: &CreateNetwork) -> Result<(), Error> {
-    let outdated = shared.nodes().filter(|node| node.info.levels.newest < key_exchange::LEVEL);
-    let outdated: Vec<&str> = outdated.map(|node| node.info.name.as_str()).collect();
-    if outdated.is_empty() || !OptionValues::parse(&command.options).encrypted {
-        return Ok(());
-    }
-    let message = format!(
-        "vswitchd is too old for encrypted networks on {}: upgrade it there, then run `vswitchctl cluster upgrade --commit`",
-        outdated.join(", ")
-    );
-    Err(error(ErrorKind::Conflict, message))
 }
 
 async fn plan(
