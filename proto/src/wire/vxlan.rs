@@ -15,7 +15,7 @@ pub const HEADER_BYTES: usize = 8;
 /// Destination port assigned by IANA.
 pub const PORT: u16 = 4789;
 
-/// Exclusive upper bound of the UDP source ports. A node with version 0.3.0 may misread packets from higher ports (ADR 49).
+/// Exclusive upper bound of the UDP source ports.
 pub const SOURCE_PORTS_END: u16 = 65_024;
 
 /// Returns the number of bytes that a tunnel to `vtep` adds to an inner IP packet: the outer IP and UDP headers, the VXLAN header

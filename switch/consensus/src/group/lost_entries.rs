@@ -8,7 +8,7 @@
 //!    term of any of its own. It keeps its log, follows no leader and starts no election until it is restarted. It answers leaders by
 //!    rejecting the entry at its own commit index.
 //! 2. A healthy member never rejects that entry, and never acknowledges one beyond the end of the leader's log. A leader that
-//!    receives either answer records the sender as a witness. Older versions send these answers too, if less reliably.
+//!    receives either answer records the sender as a witness.
 //! 3. A node that knows a witness proposes no command that [assigns addresses](StateMachine::assigns_addresses).
 //! 4. After a start, the only voter holds such commands back for a moment, until its learners have acknowledged its log.
 //!

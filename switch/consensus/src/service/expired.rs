@@ -94,11 +94,6 @@ impl Member {
         let refusal = match outcome {
             Err(LinkError::Refused { refusal, .. }) => refusal,
             Err(LinkError::Distrusted(_)) => Refusal::Distrusted,
-            Err(LinkError::FoundOutOfTime(address)) => {
-                return format!(
-                    "vswitchd at {address} is too old to renew expired certificates, so upgrade a voter"
-                );
-            }
             Err(error) => return error.to_string(),
             Ok(Response::Denied(Denied::NotAllowed)) => {
                 return "the cluster has recorded a different certificate for this node".into();

@@ -3,7 +3,7 @@
 //! A probe is a VXLAN packet with the VNI 0, which no network uses. Receivers therefore never forward it, and anything other than
 //! a cluster node drops it.
 //!
-//! A probe may be an *echo request*, which the receiver returns as an ordinary probe. Versions up to 0.5.0 do not return it.
+//! A probe may be an *echo request*, which the receiver returns as an ordinary probe.
 
 use vswitch_proto::id::NodeId;
 use vswitch_proto::wire::vxlan;

@@ -29,7 +29,7 @@ pub struct ReplicaStatus {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Answer {
     pub replicas: ReplicaStatus,
-    /// Whether the node's version returns VXLAN echo requests.
+    /// Whether the node returns VXLAN echo requests. One that has just started may not.
     pub returns_echoes: bool,
     /// Whether the node has no VXLAN port, because it requires encryption or cannot open the port.
     pub lacks_vxlan: bool,

@@ -26,8 +26,8 @@
 //! | | `Lost` | Two unanswered queries | Any answer |
 //! | This node's [NAT flag](nat_flag) | Set | Two failed checks of inbound TCP, while no frames depend on VXLAN | A connection from every voter, unless the source address is translated |
 //!
-//! The [`Keyring`] chooses among the encrypted paths, and the table tells it how often to probe. Versions up to 0.5.0 return no VXLAN echo
-//! requests, so the VXLAN path to such a peer is `Unknown`, unless the control path is `Lost` too.
+//! The [`Keyring`] chooses among the encrypted paths, and the table tells it how often to probe. A peer that has just started may return no
+//! VXLAN echo requests, so the VXLAN path to such a peer is `Unknown`, unless the control path is `Lost` too.
 //!
 //! A sleeping laptop's VXLAN path is `Lost` too, which is no fault. A path is [blocked](PeerTable::blocked_vxlan_paths) only if this node
 //! [needs](report) it, and the peer answers a [check](Action::CheckRunning) and then leaves ten more requests unanswered. That verdict ends with

@@ -115,7 +115,7 @@ impl Peer {
             return;
         };
 
-        // The silence of the version that ran before says nothing about the path.
+        // The silence of a node that was still starting says nothing about the path.
         if returns_echoes
             && !self.returns_echoes
             && self.vxlan.is_silent()
@@ -283,8 +283,8 @@ impl Peer {
 
     /// Returns the interval between the queries about replicas, or `None` if none are needed.
     fn query_interval(&self, now: Instant) -> Option<Duration> {
-        // Only a query can tell a lost VXLAN path from an older version, to which a peer may also be downgraded.
-        let for_version = if self.vxlan.is_late() && !self.returns_echoes {
+        // Only a query can tell a lost VXLAN path from a peer that has just started.
+        let for_echoes = if self.vxlan.is_late() && !self.returns_echoes {
             self.probe_interval(now, Vxlan)
         } else if self.vxlan.is_silent() {
             Some(IDLE_INTERVAL)
@@ -307,7 +307,7 @@ impl Peer {
                 None
             };
 
-        for_version.into_iter().chain(for_replicas).min()
+        for_echoes.into_iter().chain(for_replicas).min()
     }
 
     fn retry_interval(&self, now: Instant, is_urgent: bool) -> Duration {
@@ -346,7 +346,7 @@ impl Peer {
     }
 
     pub(super) fn serves_ports_in_vxlan(&self) -> bool {
-        // An older node gives no evidence, and a laptop that has left the LAN must not wait for any.
+        // A node that has just started gives no evidence, and a laptop that has left the LAN must not wait for any.
         self.interest.has_vxlan_ports && !self.vxlan.is_silent()
     }
 

@@ -280,7 +280,7 @@ impl Run<'_> {
     }
 
     fn is_excepted(&self, (user, provider, kind): Path) -> bool {
-        let lacks_echoes = |node: usize| kind == Vxlan && self.workload.machines[node].is_older;
+        let lacks_echoes = |node: usize| kind == Vxlan && self.workload.machines[node].lacks_echoes;
         [user, provider].into_iter().any(|node| self.counts_as_off(node) || lacks_echoes(node))
             || !self.needs((provider, user, kind)) && self.has_one_way_firewall(user, provider)
     }
@@ -387,10 +387,10 @@ fn mixed_cluster() -> Workload {
 }
 
 #[test]
-fn sleeping_nodes_restarts_and_older_versions_cause_no_error() {
-    for (older, is_busy) in [(None, false), (None, true), (Some(3), false)] {
+fn sleeping_nodes_restarts_and_missing_echoes_cause_no_error() {
+    for (without_echoes, is_busy) in [(None, false), (None, true), (Some(3), false)] {
         let mut workload = mixed_cluster();
-        older.into_iter().for_each(|at| workload.machines[at].is_older = true);
+        without_echoes.into_iter().for_each(|at| workload.machines[at].lacks_echoes = true);
         let mut run = Run::new(&workload);
         run.run(15, is_busy);
 

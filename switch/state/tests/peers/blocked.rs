@@ -72,7 +72,7 @@ fn a_block_survives_a_restart_and_ends_when_the_peer_sleeps() {
 
 #[test]
 fn a_peer_without_echoes_or_without_vxlan_is_never_blocked() {
-    for other in [Machine { is_older: true, ..client(Server, Quiet) }, client(Home, Quiet)] {
+    for other in [Machine { lacks_echoes: true, ..client(Server, Quiet) }, client(Home, Quiet)] {
         let mut cluster = idle_pair(other);
         cluster.underlay.blocked.extend([(0, 1, Port::Vxlan)]);
         assert_never_blocked(&mut cluster, 200);

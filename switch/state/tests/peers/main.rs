@@ -19,11 +19,11 @@ use scenario::{Client, Episode, Fault, Machine, Scenario, Site};
 use underlay::{ALL_PORTS, Port, UDP_PORTS};
 
 fn replica(site: Site) -> Machine {
-    Machine { site, client: Quiet, has_replica: true, is_older: false, has_privacy_address: false }
+    Machine { site, client: Quiet, has_replica: true, lacks_echoes: false, has_privacy_address: false }
 }
 
 fn client(site: Site, client: Client) -> Machine {
-    Machine { site, client, has_replica: false, is_older: false, has_privacy_address: false }
+    Machine { site, client, has_replica: false, lacks_echoes: false, has_privacy_address: false }
 }
 
 fn scenario(machines: &[Machine], episodes: &[(&[Fault], u32)]) -> Scenario {
@@ -155,7 +155,7 @@ fn a_new_leader_takes_over_the_nodes_behind_nat() {
 #[test]
 fn a_peer_without_echoes_is_judged_by_its_control_connection() {
     let machines =
-        [client(Server, FollowsDns), replica(Server), Machine { is_older: true, ..replica(Server) }];
+        [client(Server, FollowsDns), replica(Server), Machine { lacks_echoes: true, ..replica(Server) }];
     rules::check(&scenario(&machines, &[(&[Fault::Unplug(2)], 30), (&[Fault::BlockAll(1, UDP_PORTS)], 60)]));
 }
 

@@ -65,7 +65,7 @@ pub struct Node {
     /// The stored NAT flag.
     pub is_behind_nat: bool,
     pub is_running: bool,
-    /// Whether this node returns VXLAN echo requests, which versions up to 0.5.0 do not.
+    /// Whether this node returns VXLAN echo requests, which one that has just started may not do.
     pub returns_echoes: bool,
     pub lacks_vxlan: bool,
     pub opens_remote_ports: bool,

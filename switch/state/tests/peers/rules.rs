@@ -306,7 +306,7 @@ impl Run<'_> {
 
     /// Whether only the control connection gives evidence about a flow.
     fn lacks_echoes(&self, (_, to, kind): Flow) -> bool {
-        kind == Vxlan && self.scenario.machines[to].is_older
+        kind == Vxlan && self.scenario.machines[to].lacks_echoes
     }
 
     /// Whether one node takes the replica of the shared port on another node for healthy.

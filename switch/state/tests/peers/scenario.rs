@@ -44,8 +44,8 @@ pub struct Machine {
     pub site: Site,
     pub client: Client,
     pub has_replica: bool,
-    /// Whether the host runs a version that returns no VXLAN echo requests.
-    pub is_older: bool,
+    /// Whether the host returns no VXLAN echo requests.
+    pub lacks_echoes: bool,
     /// See [`Host::has_privacy_address`].
     pub has_privacy_address: bool,
 }
@@ -184,7 +184,7 @@ impl Scenario {
                 ]),
                 client: random.pick(&[Client::Busy, Client::FollowsDns, Client::Quiet, Client::Quiet]),
                 has_replica: random.below(3) > 0,
-                is_older: random.below(4) == 0,
+                lacks_echoes: random.below(4) == 0,
                 has_privacy_address: false,
             });
         }
@@ -192,7 +192,7 @@ impl Scenario {
         let voters = if machines.len() > 3 { random.pick(&[1, 3]) } else { 1 };
         machines[..voters].iter_mut().for_each(|machine| machine.site = Site::Server);
         // A learner gives up the founder's port if it gets no echoes.
-        machines[FOUNDER].is_older = false;
+        machines[FOUNDER].lacks_echoes = false;
 
         let mut episodes = Vec::new();
         for _ in 0..1 + random.below(2) {
@@ -303,7 +303,7 @@ impl Scenario {
                 shared: fleet.shared.clone(),
                 is_behind_nat: matches!(machine.site, Site::Firewalled | Site::Home),
                 is_running: true,
-                returns_echoes: !machine.is_older,
+                returns_echoes: !machine.lacks_echoes,
                 lacks_vxlan: false,
                 opens_remote_ports: true,
                 has_leader_connection: false,

@@ -72,7 +72,7 @@ impl Workload {
                 machine.site =
                     random.pick(&[Site::Server, Site::Server, Site::Server, Site::Home, Site::Firewalled]);
             }
-            machine.is_older = random.below(10) == 0;
+            machine.lacks_echoes = random.below(10) == 0;
             if random.below(6) == 0 {
                 workload.without_ports.push(at);
             }
