@@ -16,9 +16,9 @@
 //! The identity is written last and removed first. Without it, the other files are left over from a failed attempt, unless they
 //! show that it was lost; see `damage.rs`.
 //!
-//! Modules in reading order: `member`, `cluster_thread`, `commit_times`, `answer`, `manage`, `reconcile_members`, `maintenance`,
-//! `expired`, `authority`, `refusals`, `duplicate_nodes`, `discovery`, `contacts`, `address`, `lifecycle`, `exposure`, `own_cluster`,
-//! `outages`, `lost_changes`, `report`, `damage`, `backup_marker`, `snapshot`, `recovery`.
+//! Modules in reading order: `member`, `cluster_thread`, `commit_times`, `answer`, `manage`, `reconcile_members`, `migrate`,
+//! `maintenance`, `expired`, `authority`, `refusals`, `duplicate_nodes`, `discovery`, `contacts`, `address`, `lifecycle`, `founding`,
+//! `join`, `exposure`, `own_cluster`, `outages`, `lost_changes`, `report`, `damage`, `backup_marker`, `snapshot`, `recovery`.
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeSet;
@@ -65,6 +65,8 @@ mod duplicate_nodes;
 mod error;
 mod expired;
 mod exposure;
+mod founding;
+mod join;
 mod lifecycle;
 mod lost_changes;
 mod maintenance;

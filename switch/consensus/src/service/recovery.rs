@@ -4,16 +4,18 @@
 use std::path::Path;
 
 use vswitch_proto::id::NodeId;
+use vswitch_proto::peer::Payload;
 use vswitch_state::shared::Shared;
 
 use super::backup_marker::{self, MARKER};
 use super::error::ClusterError;
-use super::lifecycle::{LOG, replay_log};
+use super::lifecycle::LOG;
 use super::lost_changes::WITNESSES;
 use super::snapshot::{self, SnapshotFileError};
 use super::{Config, address};
 use crate::identity::{Authority, Identity, IdentityError, new_key, remove};
 use crate::log::{InitialLog, Store, create};
+use crate::state_machine::{StateMachine, decode};
 use crate::transport::wire::Refusal;
 
 /// Whether a recovery keeps or replaces the CA, and with it the join tokens.
@@ -118,4 +120,23 @@ fn own_authority(dir: &Path, state: &Shared) -> Result<Authority, ClusterError> 
         return Ok(next);
     }
     stored.ok_or(ClusterError::NoAuthority)
+}
+
+pub(super) fn replay_log(store: &Store) -> Result<Shared, ClusterError> {
+    let (_log, recovered) = store.open()?;
+    let (mut state, applied) = match &recovered.snapshot {
+        Some(snapshot) => {
+            (Shared::from_bytes(&snapshot.machine).map_err(SnapshotFileError::from)?, snapshot.index)
+        }
+        None => (Shared::new(), 0),
+    };
+
+    for entry in recovered.entries.iter().filter(|entry| entry.index > applied) {
+        if let Payload::Command(bytes) = &entry.payload {
+            let envelope = decode(bytes).map_err(|_| store.corrupt())?;
+            // A rejected command is a valid result.
+            _ = StateMachine::apply(&mut state, &envelope);
+        }
+    }
+    Ok(state)
 }
