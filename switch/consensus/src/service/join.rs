@@ -12,6 +12,7 @@ use vswitch_proto::command::{NodeInfo, NodeStart, Role};
 use vswitch_proto::id::{NodeId, RequestId};
 
 use super::address::{self, Mobility, OwnAddress};
+use super::cluster_thread::View;
 use super::contacts::{CONTACTS, Contacts};
 use super::error::ClusterError;
 use super::exposure::{self, UndecidedJoin};
@@ -235,27 +236,8 @@ impl ClusterHandle {
         }
 
         let mut deadline = Instant::now() + STATE_TIMEOUT;
-        let here = |view: &super::cluster_thread::View| {
-            view.state.node(member.node).is_some_and(|node| node.info.is_behind_nat == self.is_behind_nat())
-        };
-
-        // A user who advertises another address expects a one-to-one NAT or port forwarding to work.
-        let may_fall_back = self.own_address().is_some_and(|own| own.advertise.is_none());
-        // Only a call from the leader counts, because another node may be behind the same router. A stalled or busy leader looks
-        // like a NAT, so wait a second time once the leader is known to be calling.
-        if member.wait_for(Instant::now() + CALLBACK_TIMEOUT, here).await.is_none()
-            && member.view().status.leader.is_none()
-            && let Some(leader) = find_calling_leader(&member, nodes, &mut deadline).await
-            && may_fall_back
-            && member.wait_for(Instant::now() + CALLBACK_TIMEOUT, here).await.is_none()
-            && member.view().status.leader.is_none()
-            && let Some(transport) = member.transport()
-            && propose_info(&member, &[&[leader], nodes].concat(), member.info().behind_nat(member.node))
-                .await
-                .is_some()
-        {
-            member.set_mobility(Mobility { is_behind_nat: true, ..Mobility::default() })?;
-            transport.set_behind_nat(true);
+        let here = |view: &View| self.has_own_entry(&member, view);
+        if self.fall_back_to_nat(&member, nodes, &mut deadline).await? {
             deadline = Instant::now() + STATE_TIMEOUT;
         }
 
@@ -273,6 +255,48 @@ impl ClusterHandle {
             Some(view) if here(&view) => Ok(()),
             _ => Err(ClusterError::JoinInterrupted),
         }
+    }
+
+    /// Whether the cluster state has arrived, and agrees with this node on whether it is behind NAT.
+    fn has_own_entry(&self, member: &Member, view: &View) -> bool {
+        view.state.node(member.node).is_some_and(|node| node.info.is_behind_nat == self.is_behind_nat())
+    }
+
+    /// Waits for the leader to connect. Only the leader counts, because another node may be behind the same router.
+    async fn is_called_back(&self, member: &Member) -> bool {
+        let deadline = Instant::now() + CALLBACK_TIMEOUT;
+        let arrived = member.wait_for(deadline, |view| self.has_own_entry(member, view)).await;
+        arrived.is_some() || member.view().status.leader.is_some()
+    }
+
+    /// Records that this node is behind NAT if a working leader cannot connect to it. Returns whether it did.
+    async fn fall_back_to_nat(
+        &self,
+        member: &Member,
+        nodes: &[(NodeId, SocketAddr)],
+        deadline: &mut Instant,
+    ) -> Result<bool, ClusterError> {
+        // A user who advertises another address expects a one-to-one NAT or port forwarding to work.
+        let may_fall_back = self.own_address().is_some_and(|own| own.advertise.is_none());
+        if self.is_called_back(member).await {
+            return Ok(false);
+        }
+
+        // A stalled or busy leader looks like a NAT, so wait a second time once the leader is known to be calling.
+        let Some(leader) = find_calling_leader(member, nodes, deadline).await else { return Ok(false) };
+        if !may_fall_back || self.is_called_back(member).await {
+            return Ok(false);
+        }
+
+        let Some(transport) = member.transport() else { return Ok(false) };
+        let info = member.info().behind_nat(member.node);
+        if propose_info(member, &[&[leader], nodes].concat(), info).await.is_none() {
+            return Ok(false);
+        }
+
+        member.set_mobility(Mobility { is_behind_nat: true, ..Mobility::default() })?;
+        transport.set_behind_nat(true);
+        Ok(true)
     }
 
     /// Undoes a join that failed with `error`, and returns the error to report. If the request does not reach the leader, the next
