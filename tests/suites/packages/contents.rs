@@ -58,7 +58,7 @@ impl Directory {
     /// Checks the files that every kind of package installs below `prefix`, and returns the third-party licenses.
     fn check_installation(&self, prefix: &str, licenses: &str) -> String {
         let documents = format!("{prefix}/share/doc/vswitch");
-        assert_says(&self.read(&format!("{documents}/CHANGELOG.md")), &["## 0.7.0", "](manual/"]);
+        assert_says(&self.read(&format!("{documents}/CHANGELOG.md")), &["## 1.0.0-rc.1", "](manual/"]);
         assert_says(&self.read(&format!("{documents}/SECURITY.md")), &["](manual/security.md)"]);
         self.sh(&format!("test -f {documents}/manual/security.md"));
         assert_says(&self.sh(&format!("{prefix}/bin/vswitch-backup --help")), &["usage: vswitch-backup"]);
