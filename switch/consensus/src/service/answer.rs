@@ -67,6 +67,10 @@ impl Handler for Member {
     }
 
     fn refused_version(&self, node: NodeId, version: &Hello) {
+        if self.state().membership(node) != Membership::Member {
+            return;
+        }
+
         let reason = format!(" runs {version}, and is too old for this cluster: upgrade its vswitchd");
         self.outdated.note(node, reason.into());
     }

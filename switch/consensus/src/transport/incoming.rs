@@ -244,7 +244,9 @@ async fn introduce<S: Handler>(
 
     let level = transport.required_level();
     let judged = if !theirs.levels.include(level) {
-        if let Some(node) = node {
+        if let Some(node) = node
+            && credentials.accepts(chain)
+        {
             transport.handler.refused_version(node, &theirs);
         }
         Err(below_level(&theirs, level))
