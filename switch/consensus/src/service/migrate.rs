@@ -15,25 +15,42 @@ use vswitch_state::shared::Shared;
 
 use super::error::{ClusterError, Effect};
 use super::member::Member;
-use crate::group::{NotProposed, RaftRole};
+use crate::group::NotProposed;
+use crate::transport::wire::ManagementRequest;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// Time within which a leader of this version takes a step of the migration.
+const STEP_PATIENCE: Duration = Duration::from_secs(1);
 
-/// Raises the level once this node is the leader. Runs until this node's cluster member stops.
+/// Raises the level once there is a leader. Runs until this node's cluster member stops.
 pub(super) async fn run(member: Arc<Member>) {
     let mut views = member.group.watch();
     loop {
         let is_stopped = views
-            .wait_for(|view| view.status.role == RaftRole::Leader && view.state.level() < WORKING)
+            .wait_for(|view| view.status.leader.is_some() && view.state.level() < WORKING)
             .await
             .is_err();
         if is_stopped {
             return;
         }
 
-        if !take_step(&member).await {
+        if !member.is_leader() {
+            replace_idle_leader(&member).await;
+        } else if !take_step(&member).await {
             sleep(RETRY_INTERVAL).await;
         }
+    }
+}
+
+/// Asks for the leadership if this node is a voter and the leader does not migrate, because it runs the previous release.
+async fn replace_idle_leader(member: &Member) {
+    let before = next_step(&member.state());
+    sleep(STEP_PATIENCE).await;
+
+    let state = member.state();
+    if state.level() < WORKING && next_step(&state) == before && member.is_voter(member.node) {
+        // After a failure, the caller tries again.
+        _ = member.manage(ManagementRequest::Transfer { to: Some(member.node) }).await;
     }
 }
 
@@ -77,7 +94,7 @@ impl Member {
             && level < WORKING
         {
             match self.pause(deadline, Effect::NotDone).await {
-                // A leader of the previous release does not raise the level by itself.
+                // No voter has been upgraded yet.
                 Err(ClusterError::NoQuorum { .. }) if self.has_leader() => {
                     return Err(NotProposed::Level { needed: WORKING, allowed: level }.into());
                 }
