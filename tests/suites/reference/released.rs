@@ -11,7 +11,7 @@ use clap::{Command, CommandFactory, Parser};
 use regex_lite::Regex;
 use serde_json::Value;
 use vswitch_datapath::forward::DropReason;
-use vswitch_proto::command::options::OPTIONS;
+use vswitch_proto::command::options::{CHECKSUM_OFFLOAD_LABEL, OPTIONS};
 use vswitch_tests::binary;
 use vswitch_tests::pages::root;
 use vswitch_tests::process::Output;
@@ -23,6 +23,16 @@ const LIST: &str = "tests/golden/released-names.txt";
 
 /// A topology file that uses every released key.
 const TOPOLOGY: &str = "tests/golden/released-keys/lab.clab.yml";
+
+/// Names that only vswitch's own programs and scripts use. `vm supervise`, `vm relay` and `vm proxy` are hidden too, but containers and
+/// SSH configurations store them.
+const INTERNAL: [&str; 5] = [
+    "command vswitchctl __complete",
+    "command vswitchctl man",
+    "command vswitchctl vm cleanup",
+    "flag vswitchctl lab exec --encoded",
+    "flag vswitchctl man --out",
+];
 
 type Names = BTreeSet<String>;
 
@@ -145,14 +155,31 @@ fn add_metrics(names: &mut Names) {
     }
 }
 
+/// Adds the names that no table in the code lists. The manual shows them, and the suites of the plugins and labs use them.
+fn add_documented(names: &mut Names) {
+    let page = |name: &str| fs::read_to_string(root().join("docs").join(name)).unwrap();
+
+    let options = page("options.md");
+    let table = options.split("\n## ").find(|section| section.starts_with("Plugin options")).unwrap();
+    let rows = table.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next());
+    names.extend(rows.map(|option| format!("plugin-option {option}")));
+
+    let commands = page("vswitchctl.md");
+    let variable = Regex::new(r"VSWITCH_[A-Z_]+").unwrap();
+    names.extend(variable.find_iter(&commands).map(|found| format!("variable {}", found.as_str())));
+}
+
 fn present_names() -> Names {
     let mut names = Names::new();
     add_programs(&mut names);
     add_configuration_keys(&mut names);
     add_api(&mut names);
     add_metrics(&mut names);
+    add_documented(&mut names);
     names.extend(DropReason::ALL.iter().map(|reason| format!("drop-reason {}", reason.name())));
     names.extend(OPTIONS.iter().map(|option| format!("network-option {}", option.name)));
+    names.insert(format!("label {CHECKSUM_OFFLOAD_LABEL}"));
+    names.retain(|name| !INTERNAL.contains(&name.as_str()));
     names
 }
 
@@ -177,7 +204,10 @@ fn no_released_name_is_gone() {
     assert!(list.lines().count() > 2000, "{LIST} has lost lines");
 
     let updated = updated_list(&list, &present_names(), env!("CARGO_PKG_VERSION")).unwrap_or_else(|gone| {
-        panic!("these released names are gone; keep them, if only as hidden aliases:\n{}", gone.join("\n"))
+        panic!(
+            "these released names are gone; programs that use them must keep working:\n{}",
+            gone.join("\n")
+        )
     });
     if updated != list {
         assert!(env::var_os(WRITE).is_some(), "{LIST} lacks this release's new names; run `make reference`");
@@ -204,7 +234,6 @@ fn hidden_flags_and_aliases_count_as_present() {
     add_command(&vswitch_ctl::Cli::command(), "vswitchctl", &mut names);
     for name in [
         "command vswitchctl vm supervise",
-        "flag vswitchctl lab exec --encoded",
         "flag vswitchctl run --dns-opt",
         "flag vswitchctl network list -q",
     ] {
