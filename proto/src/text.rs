@@ -118,12 +118,11 @@ fn wrong_letters(typed: &[char], meant: &[char]) -> usize {
     last[meant.len()]
 }
 
+/// The error of [`decode`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum NotText {
-    #[error("line {0} is not UTF-8; save the file as UTF-8")]
-    NotUtf8(usize),
-    #[error("the file contains invalid UTF-16; save it as UTF-8")]
-    BadUtf16,
+#[error("line {line} is not UTF-8; save the file as UTF-8")]
+pub struct NotText {
+    line: usize,
 }
 
 /// Decodes a text file. Accepts UTF-8 with or without a byte-order mark, and UTF-16 with a byte-order mark, which Windows
@@ -132,28 +131,13 @@ pub enum NotText {
 /// # Errors
 /// Fails if the file is not valid in either encoding.
 pub fn decode(file: &[u8]) -> Result<String, NotText> {
-    match file {
-        [0xef, 0xbb, 0xbf, utf8 @ ..] => decode_utf8(utf8),
-        [0xff, 0xfe, utf16 @ ..] => decode_utf16(utf16, u16::from_le_bytes),
-        [0xfe, 0xff, utf16 @ ..] => decode_utf16(utf16, u16::from_be_bytes),
-        utf8 => decode_utf8(utf8),
+    let (text, _, is_invalid) = encoding_rs::UTF_8.decode(file);
+    if is_invalid {
+        let valid = text.chars().take_while(|c| *c != char::REPLACEMENT_CHARACTER);
+        return Err(NotText { line: 1 + valid.filter(|c| *c == '\n').count() });
     }
-}
 
-fn decode_utf8(file: &[u8]) -> Result<String, NotText> {
-    match core::str::from_utf8(file) {
-        Ok(text) => Ok(text.into()),
-        Err(error) => {
-            let before = &file[..error.valid_up_to()];
-            Err(NotText::NotUtf8(1 + before.iter().filter(|byte| **byte == b'\n').count()))
-        }
-    }
-}
-
-fn decode_utf16(file: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, NotText> {
-    let (units, rest) = file.as_chunks();
-    let text = char::decode_utf16(units.iter().map(|bytes| unit(*bytes))).collect::<Result<String, _>>();
-    text.ok().filter(|_| rest.is_empty()).ok_or(NotText::BadUtf16)
+    Ok(text.into_owned())
 }
 
 #[cfg(test)]
@@ -222,9 +206,9 @@ mod tests {
             assert_eq!(decode(file).as_deref(), Ok("tök\r\n"), "{file:?}");
         }
         assert_eq!(decode(b""), Ok(String::new()));
-        assert_eq!(decode(b"a\nb\xe9\n"), Err(NotText::NotUtf8(2)));
+        assert_eq!(decode(b"a\nb\xe9\n"), Err(NotText { line: 2 }));
         for file in [&b"\xff\xfet"[..], b"\xff\xfe\0\xd8"] {
-            assert_eq!(decode(file), Err(NotText::BadUtf16));
+            assert_eq!(decode(file), Err(NotText { line: 1 }));
         }
     }
 }

@@ -203,10 +203,12 @@ fn nodes_wait_for_each_other_and_have_their_names_and_variables() {
     fs::write(lab.path(FILE), ORDERED).unwrap();
     let variables =
         "\u{feff}# comment\r\nexport ONE='a # b' # comment\rTWO: file\t# comment\nKEY=\"c\r\nd\\n$TWO\"\n";
-    fs::write(lab.path("/tmp/vars.env"), variables).unwrap();
+    let utf16: Vec<u8> = variables.encode_utf16().flat_map(u16::to_le_bytes).collect();
     lab.sh("mkdir /tmp/shared");
     let start = Instant::now();
-    for _ in 0..2 {
+    // The second run changes nothing, because both files have the same variables.
+    for file in [utf16.as_slice(), variables.as_bytes()] {
+        fs::write(lab.path("/tmp/vars.env"), file).unwrap();
         lab.ok(&["lab", "up", "--strict", FILE]);
         assert_eq!(
             lab.sh("cat /tmp/shared/order"),
