@@ -176,7 +176,7 @@ fn key_files_from_windows_are_read_or_reported() {
     let utf16 =
         |text: &str, bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect::<Vec<u8>>();
     for (name, content) in [
-        ("bom.pub", "\u{feff}ssh-ed25519 A a\r\n\u{feff}ssh-ed25519 B\r\n".into()),
+        ("bom.pub", "\u{feff}ssh-ed25519 A a\r\nssh-ed25519 B\r\n".into()),
         ("little.pub", utf16("\u{feff}ssh-ed25519 C José\r\n", u16::to_le_bytes)),
         ("big.pub", utf16("\u{feff}ssh-ed25519 D\r\n", u16::to_be_bytes)),
         ("ANSI.PUB", b"# mine\r\n\r\nssh-ed25519 E Jos\xe9".into()),

@@ -9,7 +9,6 @@ use crate::limits::FILE_BYTES_MAX;
 use crate::{Place, Problem};
 
 const LINE_ENDS: [char; 2] = ['\n', '\r'];
-const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// The contents of a file.
 #[derive(Debug, Default)]
@@ -26,7 +25,7 @@ pub struct EnvFile {
 /// Parses a file of environment variables.
 ///
 /// # Errors
-/// When a line has no name, a quote is not closed, or the values are too large.
+/// When a line has no valid name, a quote is not closed, or the values are too large.
 pub fn parse(text: &str) -> Result<EnvFile, Problem> {
     let text = text.replace("\r\n", "\n");
     let mut file = EnvFile { place: Place { line: 1, column: 1 }, ..EnvFile::default() };
@@ -34,7 +33,7 @@ pub fn parse(text: &str) -> Result<EnvFile, Problem> {
     let mut counted = 0;
 
     loop {
-        rest = rest.trim_start_matches(|c: char| c.is_whitespace() || c == BYTE_ORDER_MARK);
+        rest = rest.trim_start();
         let start = text.len() - rest.len();
         file.place.line += text[counted..start].matches(LINE_ENDS).count() as u64;
         counted = start;
@@ -51,6 +50,10 @@ impl EnvFile {
     /// Reads the variable at the start of `text`, and returns the text after it.
     fn assign<'a>(&mut self, text: &'a str) -> Result<&'a str, Problem> {
         let (name, rest) = split_name(text).ok_or_else(|| Problem::at(self.place, "expected NAME=VALUE"))?;
+        // The character may be invisible, and the variable would then seem to be missing.
+        if let Some(c) = name.chars().find(|c| !c.is_ascii() && !c.is_alphanumeric()) {
+            return Err(Problem::at(self.place, format!("remove U+{:04X} from the name", u32::from(c))));
+        }
         if name.contains(':') {
             self.warn("the colon is part of the name; to end the name there, put a space after it");
         }
@@ -257,7 +260,6 @@ mod tests {
     #[test]
     fn files_that_godotenv_misreads_are_read_as_they_are_meant() {
         for (text, expected) in [
-            ("\u{feff}A=b\n\u{feff}C=d", "A=b|C=d"),
             ("# comment\rA=\rB=c", "A=|B=c"),
             ("my-name=é", "my-name=é"),
             ("A=\"say \\\"b\\\"\"\nC=\"d\\\\\"", "A=say \"b\"|C=d\\"),
@@ -271,6 +273,7 @@ mod tests {
         let doubling = format!("A=x\n{}", "A=$A$A\n".repeat(64));
         for (text, expected) in [
             ("A='b\nc'\rD\n", "line 3, column 1: expected NAME=VALUE"),
+            ("A=b\n\u{feff}C=d", "line 2, column 1: remove U+FEFF from the name"),
             ("=b", "line 1, column 1: expected NAME=VALUE"),
             ("A B=c", "line 1, column 1: expected NAME=VALUE"),
             ("A=b\r\nC=\"d\nE=\"f\"", "line 2, column 1: the value starts with \", but does not end with it"),

@@ -12,7 +12,6 @@ use tokio::time::timeout;
 use vswitch_cli::failure::warn;
 use vswitch_cli::private_file;
 use vswitch_lab::seed::public_key;
-use vswitch_proto::text::decode;
 
 /// Name of the private key in a virtual machine's directory. It lets users log in who have no key of their own on the guest's host.
 pub const OWN_KEY: &str = "key";
@@ -69,9 +68,8 @@ fn read(path: &Path) -> Vec<String> {
     };
 
     // The comment of a key may be in any code page.
-    let text = decode(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned());
-    // Concatenated files have a byte-order mark on a later line.
-    let lines = text.lines().map(|line| line.trim_start_matches('\u{feff}').trim());
+    let (text, ..) = encoding_rs::UTF_8.decode(&bytes);
+    let lines = text.lines().map(str::trim);
     let lines: Vec<&str> = lines.filter(|line| !line.is_empty() && !line.starts_with('#')).collect();
 
     let is_certificate = |line: &str| line.split(' ').next().is_some_and(|kind| kind.contains("-cert-"));
