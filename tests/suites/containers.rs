@@ -287,25 +287,22 @@ fn a_footprint_has_the_mounts_of_its_own_machine_only() {
 }
 
 #[test]
-fn host_files_that_were_saved_on_windows_are_read() {
+fn host_files_with_crlf_or_latin1_comments_are_read() {
     let lab = Lab::with(Host::with_own_files(), &[]);
-    let encodings: [fn(&str) -> Vec<u8>; 2] =
-        [|text| text.into(), |text| text.encode_utf16().flat_map(u16::to_le_bytes).collect()];
-    for encode in encodings {
-        lab.sh("rm -f /etc/hosts /etc/resolv.conf; mkdir -p /etc/docker/plugins/folder.spec");
-        for (path, line) in [
-            ("/etc/hosts", "192.0.2.7 printer"),
-            ("/etc/resolv.conf", "nameserver 127.0.0.9"),
-            ("/etc/docker/plugins/mine.spec", "unix:///run/mine.sock"),
-        ] {
-            fs::write(lab.path(path), encode(&format!("\u{feff}{line}\r\n"))).unwrap();
-        }
-        let first_lines =
-            ["run", "--rm", "--network=host", "--", "head", "-qn1", "/etc/hosts", "/etc/resolv.conf"];
-        assert_eq!(lab.ok(&first_lines), "192.0.2.7 printer\nnameserver 127.0.0.9\n");
-        for (driver, message) in [("mine", "cannot be reached at /run/mine.sock"), ("folder", "cannot read")]
-        {
-            assert_says(&lab.ctl(&["network", "create", "-d", driver, "net"]).stderr, &[message]);
-        }
+    lab.sh("rm -f /etc/hosts /etc/resolv.conf; mkdir -p /etc/docker/plugins/folder.spec");
+    for (path, content) in [
+        ("/etc/hosts", &b"192.0.2.7 printer\r\n# caf\xe9\r\n"[..]),
+        ("/etc/resolv.conf", b"nameserver 127.0.0.9\r\n# caf\xe9\r\n"),
+        ("/etc/docker/plugins/mine.spec", b"unix:///run/mine.sock\r\n"),
+    ] {
+        fs::write(lab.path(path), content).unwrap();
+    }
+
+    let first_lines =
+        ["run", "--rm", "--network=host", "--", "head", "-qn1", "/etc/hosts", "/etc/resolv.conf"];
+    let shown = lab.ok(&first_lines);
+    assert_eq!(Vec::from_iter(shown.lines()), ["192.0.2.7 printer", "nameserver 127.0.0.9"]);
+    for (driver, message) in [("mine", "cannot be reached at /run/mine.sock"), ("folder", "cannot read")] {
+        assert_says(&lab.ctl(&["network", "create", "-d", driver, "net"]).stderr, &[message]);
     }
 }

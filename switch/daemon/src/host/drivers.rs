@@ -22,8 +22,6 @@ use tokio::net::UnixStream;
 use vswitch_state::{Network, Pool};
 use vswitch_sys::task;
 
-use super::text_file;
-
 pub mod endpoint;
 pub mod ipam;
 pub mod passthrough;
@@ -113,8 +111,8 @@ impl Driver {
 
         for directory in SPECIFICATIONS.map(Path::new) {
             for file in ["spec", "json"].map(|kind| directory.join(format!("{name}.{kind}"))) {
-                let text = match std::fs::read(&file) {
-                    Ok(bytes) => text_file::decode(&bytes),
+                let text = match vswitch_sys::text::read(&file) {
+                    Ok(text) => text,
                     Err(error) if file.exists() => return Err(DriverError::Unreadable(file, error)),
                     Err(_) => continue,
                 };

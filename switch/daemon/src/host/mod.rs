@@ -54,7 +54,6 @@ pub mod resolv_conf;
 pub mod sockets;
 pub mod successor;
 pub mod systemd;
-mod text_file;
 mod trusted_process;
 pub mod tunnels;
 pub mod underlay_probe;

@@ -18,7 +18,6 @@ use tokio_stream::StreamExt;
 use vswitch_proto::id::Name;
 
 use super::namespaces::NamespaceSource;
-use super::text_file;
 use crate::config::Config;
 use crate::shared::{Daemon, blocking, random_bytes};
 use vswitch_datapath::gateway::dns::{self, Servers};
@@ -264,7 +263,7 @@ fn read_host_file(config: &Config, path: &str) -> String {
         Some(engine) => engine.read_host_file(path),
         None => std::fs::read(path),
     };
-    text_file::decode(&read.unwrap_or_default())
+    String::from_utf8_lossy(&read.unwrap_or_default()).into_owned()
 }
 
 /// Adapts the host's `resolv.conf` for a container that has its own network namespace but no gateway for DNS. The servers in a DHCP
