@@ -6,6 +6,7 @@ use core::fmt;
 use core::net::{Ipv4Addr, Ipv6Addr};
 use core::str::FromStr;
 
+use hex::FromHex;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -206,21 +207,6 @@ impl fmt::Display for PortId {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodeId(pub u64);
 
-fn write_hex(bytes: &[u8], f: &mut fmt::Formatter<'_>) -> fmt::Result {
-    bytes.iter().try_for_each(|b| write!(f, "{b:02x}"))
-}
-
-pub fn parse_hex<const N: usize>(s: &str) -> Option<[u8; N]> {
-    if s.len() != 2 * N || !s.bytes().all(|b| b.is_ascii_hexdigit()) {
-        return None;
-    }
-    let mut out = [0; N];
-    for (byte, pair) in out.iter_mut().zip(s.as_bytes().as_chunks::<2>().0) {
-        *byte = u8::from_str_radix(core::str::from_utf8(pair).ok()?, 16).ok()?;
-    }
-    Some(out)
-}
-
 /// Serializes as text in JSON and other readable formats, and as the plain value in postcard.
 macro_rules! serde_as_text {
     ($name:ident, $raw:ty) => {
@@ -261,13 +247,13 @@ macro_rules! hex_id {
 
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                write_hex(&self.0, f)
+                f.write_str(&hex::encode(self.0))
             }
         }
 
         impl fmt::Debug for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                write_hex(&self.0[..6], f)
+                f.write_str(&self.short())
             }
         }
 
@@ -275,14 +261,14 @@ macro_rules! hex_id {
             type Err = ParseIdError;
 
             fn from_str(s: &str) -> Result<$name, ParseIdError> {
-                parse_hex(s).map($name).ok_or($err)
+                FromHex::from_hex(s).map($name).map_err(|_| $err)
             }
         }
 
         impl $name {
             /// Returns the first 12 hexadecimal digits, as shown in tables.
             pub fn short(&self) -> String {
-                alloc::format!("{self:?}")
+                hex::encode(&self.0[..6])
             }
         }
 

@@ -40,7 +40,7 @@ pub mod yaml;
 pub use hosts::{Copies, HostName};
 pub use links::{End, Network};
 pub use node::{HOST, Kind, NetworkMode, Node, Pull};
-pub use topology::{Environment, Lab, Management, digest, hex, read};
+pub use topology::{Environment, Lab, Management, digest, read};
 
 use std::fmt::{self, Display};
 

@@ -107,12 +107,7 @@ const KEYS_OF_FIELDS: [(&str, &str); 10] = [
 
 /// Returns the first 64 bits of a SHA-256 hash in hexadecimal, for detecting changes.
 pub fn digest(bytes: &[u8]) -> String {
-    hex(&Sha256::digest(bytes)[..8])
-}
-
-/// Formats bytes as lowercase hexadecimal digits.
-pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&Sha256::digest(bytes)[..8])
 }
 
 /// The external values that a topology file can refer to.

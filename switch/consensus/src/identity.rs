@@ -37,7 +37,6 @@ use vswitch_sys::replace;
 
 use super::log::is_unwritable;
 use super::side_file::{Codec, FileError, SideFile, list};
-use super::token::hex;
 use super::voter_proof::{is_voter, statement};
 
 pub const NODE_DAYS: u64 = 90;
@@ -342,7 +341,7 @@ fn named(name: &str, cluster: ClusterId) -> DistinguishedName {
 /// Returns the parameters of a CA certificate. They also identify the CA as the issuer of other certificates.
 fn authority_params(cluster: ClusterId, key: &KeyPair) -> CertificateParams {
     let mut params = CertificateParams::default();
-    let digest = hex(&Sha256::digest(key.public_key_raw())[..8]);
+    let digest = hex::encode(&Sha256::digest(key.public_key_raw())[..8]);
     params.distinguished_name = named(&format!("vswitch certificate authority {digest}"), cluster);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];

@@ -14,10 +14,10 @@
 use std::fmt;
 use std::str::FromStr;
 
+use hex::FromHex;
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 use vswitch_proto::command::Role;
-use vswitch_proto::id::parse_hex;
 
 use super::identity::Authority;
 
@@ -70,7 +70,7 @@ pub struct Token {
 impl Token {
     pub fn reveal(&self) -> String {
         let role = role_name(self.role);
-        format!("{PREFIX}-{VERSION}-{role}-{}-{}", hex(&self.authority), hex(&self.secret.0))
+        format!("{PREFIX}-{VERSION}-{role}-{}-{}", hex::encode(self.authority), hex::encode(self.secret.0))
     }
 }
 
@@ -95,8 +95,8 @@ impl FromStr for Token {
             "learner" => Role::Learner,
             _ => return Err(TokenError::Malformed),
         };
-        let authority = parse_hex(next()?).ok_or(TokenError::Malformed)?;
-        let secret = TokenSecret(parse_hex(next()?).ok_or(TokenError::Malformed)?);
+        let authority = FromHex::from_hex(next()?).map_err(|_| TokenError::Malformed)?;
+        let secret = TokenSecret(FromHex::from_hex(next()?).map_err(|_| TokenError::Malformed)?);
 
         if parts.next().is_some() {
             Err(TokenError::Malformed)
@@ -131,10 +131,6 @@ fn role_name(role: Role) -> &'static str {
     }
 }
 
-pub(super) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use vswitch_proto::id::ClusterId;
@@ -152,7 +148,7 @@ mod tests {
         assert!(text.starts_with("vswitch-1-learner-"), "{text}");
         assert_eq!(text.parse(), Ok(token));
         assert_eq!(format!(" {text}\n").parse(), Ok(token));
-        assert!(!format!("{token:?}").contains(&hex(&token.secret.0)));
+        assert!(!format!("{token:?}").contains(&hex::encode(token.secret.0)));
     }
 
     #[test]

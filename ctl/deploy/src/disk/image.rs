@@ -11,7 +11,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use vswitch_cli::failure::complain;
-use vswitch_lab::hex;
 use vswitch_lab::image::{Firmware, HEAD_BYTES, mistaken_file};
 use vswitch_lab::vm::{DISK_BYTES, OVERLAY, may_boot_elsewhere};
 
@@ -87,7 +86,7 @@ impl Image {
         let mut origin = Origin { path: path.into(), stamp: stamp(&files)?, format, ..Origin::default() };
         if nodes().any(|node| text(&node["file"]).contains("://")) {
             // The local files do not identify what a server holds, so this copy is never shared.
-            origin.digest = hex(&Sha256::digest(format!("{:?}", SystemTime::now())));
+            origin.digest = hex::encode(Sha256::digest(format!("{:?}", SystemTime::now())));
         }
 
         let bytes = top["image"]["virtual-size"].as_u64().unwrap_or_default();
@@ -141,7 +140,7 @@ impl Image {
             let bytes = read_chunks("reading", file, is_sparse, add).await.map_err(at(file))?;
             digest.update(bytes.to_le_bytes());
         }
-        Ok(format!("{}{}", hex(&digest.finalize()), if is_sparse { SPARSE } else { "" }))
+        Ok(format!("{}{}", hex::encode(digest.finalize()), if is_sparse { SPARSE } else { "" }))
     }
 
     /// Copies the image to a single new file.

@@ -35,8 +35,7 @@ pub(super) fn is_outdated(dir: &Path, state: &Shared, own: NodeId) -> bool {
 fn fingerprint(dir: &Path) -> Option<String> {
     let starts = fs::read(dir.join(STARTS)).ok()?;
     let identity = fs::read(dir.join(IDENTITY)).ok()?;
-    let digits = digest(&[starts, identity].concat()).map(|byte| format!("{byte:02x}"));
-    Some(digits.concat() + "\n")
+    Some(hex::encode(digest(&[starts, identity].concat())) + "\n")
 }
 
 /// Deletes a marker that does not keep the node out of its cluster.

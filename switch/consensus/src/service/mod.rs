@@ -39,7 +39,6 @@ use vswitch_proto::key_exchange::KeyOffer;
 use vswitch_proto::stored::Levels;
 
 use super::group::SnapshotPolicy;
-use super::token::hex;
 use super::transport::CallError;
 use super::transport::tls::Clock;
 use super::transport::wire::{ManagementRequest, Request, Response, RotationStatus};
@@ -473,7 +472,7 @@ impl ClusterHandle {
         let state = member.state();
         let waiting =
             waiting.into_iter().filter_map(|id| state.node(id)).map(|node| node.info.name.clone()).collect();
-        Ok(AuthorityRotation { generation, authority: hex(&digest), waiting, former_is_trusted })
+        Ok(AuthorityRotation { generation, authority: hex::encode(digest), waiting, former_is_trusted })
     }
 
     async fn ask_for_token(

@@ -32,7 +32,6 @@ use super::{ClusterHandle, CommitTimes, snapshot};
 use crate::identity::SLACK_MS;
 use crate::lock;
 use crate::problems::Source;
-use crate::token::hex;
 use crate::transport::wire::{NodeReport, Progress, Request, Response};
 use crate::transport::{CallError, utc};
 
@@ -153,7 +152,7 @@ impl ClusterHandle {
             asked.spawn(async move {
                 let answer = member.ask_digest(id, at_least, timeout).await;
                 let (applied, digest, error) = match answer {
-                    Ok((applied, digest)) => (Some(applied), Some(hex(&digest)), None),
+                    Ok((applied, digest)) => (Some(applied), Some(hex::encode(digest)), None),
                     Err(error) => (None, None, Some(error)),
                 };
                 NodeHash { node: id, name, applied, digest, error }

@@ -10,7 +10,6 @@ use vswitch_proto::command::{NodeInfo, Role, SharedChange, SharedCommand, Shared
 use vswitch_proto::id::{ClusterId, NodeId, RequestId};
 use vswitch_proto::stored::Levels;
 
-use crate::token::hex;
 use crate::version;
 use vswitch_state::shared::Shared;
 use vswitch_state::{Rejected, SnapshotError};
@@ -103,7 +102,7 @@ impl SnapshotFile {
             cluster: self.header.cluster,
             applied: self.header.applied,
             taken_at_ms: self.header.taken_at_ms,
-            digest: hex(&self.state.digest()),
+            digest: hex::encode(self.state.digest()),
             nodes: self.state.nodes().map(|node| node.info.name.clone()).collect(),
             networks: self.state.networks().map(|network| network.name.clone()).collect(),
             leases: self.state.leases().count() as u64,
@@ -290,7 +289,7 @@ mod tests {
         assert_eq!(snapshot.state, state);
         let summary = snapshot.summary();
         assert_eq!((summary.applied, summary.nodes.len(), summary.taken_at_ms), (42, 3, 99));
-        assert_eq!(summary.digest, hex(&state.digest()));
+        assert_eq!(summary.digest, hex::encode(state.digest()));
 
         assert!(matches!(read(b"PK"), Err(SnapshotFileError::Foreign)));
         for length in MAGIC.len()..bytes.len() {

@@ -193,8 +193,8 @@ pub async fn trace(State(control): State<Control>, uri: Uri) -> Result<Answer<Tr
     let Packet { from, to, tcp, udp, frame } = query(&uri)?;
     let question = match (to, tcp, udp, frame) {
         (None, None, None, Some(digits)) => {
-            let bytes = bytes_of(&digits)
-                .ok_or_else(|| invalid("`frame` must consist of pairs of hexadecimal digits"))?;
+            let bytes = hex::decode(digits)
+                .map_err(|_| invalid("`frame` must consist of pairs of hexadecimal digits"))?;
             Question::Frame(bytes)
         }
         (Some(to), Some(port), None, None) => Question::Service(to, Service::Tcp(port)),
@@ -203,16 +203,4 @@ pub async fn trace(State(control): State<Control>, uri: Uri) -> Result<Answer<Tr
         _ => return Err(invalid("specify either `frame`, or `to` with at most one of `tcp` and `udp`")),
     };
     Ok(Answer(trace::trace(&control, &from, question).await?))
-}
-
-fn bytes_of(digits: &str) -> Option<Vec<u8>> {
-    let pairs = digits.as_bytes().chunks(2);
-    let byte = |pair: &[u8]| match pair {
-        [high, low] => {
-            let digit = |c: u8| char::from(c).to_digit(16);
-            Some((digit(*high)? << 4 | digit(*low)?) as u8)
-        }
-        _ => None,
-    };
-    pairs.map(byte).collect()
 }
