@@ -1,16 +1,19 @@
 //! Builds API requests.
 
-use std::fmt::Write;
 use std::time::Duration;
 
 use hyper::Method;
 use hyper::body::Bytes;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 use vswitch_proto::api::{BODY_BYTES_MAX, SNAPSHOT_BYTES_MAX};
 
 use crate::error::Error;
 
 const JSON: &str = "application/json";
+
+/// All characters except the unreserved ones of RFC 3986 section 2.3.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// Default time limit for a response. Long-running requests, such as stopping a container, override it.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -36,7 +39,7 @@ impl Call {
         let mut uri = String::from("/v1");
         for segment in segments {
             uri.push('/');
-            encode(segment, &mut uri);
+            uri.extend(utf8_percent_encode(segment, ESCAPED));
         }
 
         let key = (method != Method::GET).then(|| format!("{:032x}", rand::random::<u128>()));
@@ -77,7 +80,7 @@ impl Call {
         self.uri.push(if self.uri.contains('?') { '&' } else { '?' });
         self.uri.push_str(key);
         self.uri.push('=');
-        encode(value, &mut self.uri);
+        self.uri.extend(utf8_percent_encode(value, ESCAPED));
         self
     }
 
@@ -131,17 +134,6 @@ impl Call {
     pub fn timeout(mut self, timeout: Option<Duration>) -> Call {
         self.timeout = timeout;
         self
-    }
-}
-
-/// Percent-encodes all bytes except the unreserved characters of RFC 3986 section 2.3.
-fn encode(text: &str, uri: &mut String) {
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            uri.push(char::from(byte));
-        } else {
-            write!(uri, "%{byte:02X}").expect("strings accept all writes");
-        }
     }
 }
 

@@ -5,6 +5,7 @@ use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -86,30 +87,29 @@ pub fn exec(
     }
 }
 
+/// The encoding of an empty word.
+const EMPTY_WORD: &str = "%";
+
 /// Percent-encodes a word, so that it contains no characters that are special to any shell.
 fn encode(word: &[u8]) -> String {
-    let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"/._-".contains(byte);
-    // Encode a leading dash, which would make the word look like a flag.
-    let shown = |(place, byte): (usize, &u8)| {
-        if is_plain(byte) && (place, *byte) != (0, b'-') {
-            char::from(*byte).to_string()
-        } else {
-            format!("%{byte:02x}")
-        }
-    };
-    // An empty word would be lost in the remote shell.
-    if word.is_empty() { "%".into() } else { word.iter().enumerate().map(shown).collect() }
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'.').remove(b'_').remove(b'-');
+
+    match word {
+        // An empty word would be lost in the remote shell.
+        [] => EMPTY_WORD.into(),
+        // A leading dash would make the word look like a flag.
+        [b'-', rest @ ..] => format!("%2D{}", percent_encode(rest, ESCAPED)),
+        _ => percent_encode(word, ESCAPED).to_string(),
+    }
 }
 
 /// Decodes a word that was encoded by `encode`.
-pub fn decode(word: &str) -> Option<String> {
-    let (plain, encoded) = word.split_once('%').unwrap_or((word, ""));
-    let mut bytes = plain.as_bytes().to_vec();
-    for part in encoded.split('%').filter(|part| !part.is_empty()) {
-        bytes.push(u8::from_str_radix(part.get(..2)?, 16).ok()?);
-        bytes.extend(&part.as_bytes()[2..]);
+pub fn decode(word: &str) -> String {
+    if word == EMPTY_WORD {
+        return String::new();
     }
-    Some(text::from_bytes(&bytes))
+
+    text::from_bytes(&Vec::from_iter(percent_decode_str(word)))
 }
 
 /// A connection to `vswitchctl lab part -` on another host. Dropping it stops the work on that host.
@@ -308,11 +308,9 @@ mod tests {
         for word in ["", "ip", "a b", "'; rm -rf / #", "\\", "50%", "$(x)\n", "é", "\u{ef80}"] {
             let encoded = encode(&text::to_bytes(word));
             assert!(encoded.chars().all(|c| c.is_ascii_alphanumeric() || "%/._-".contains(c)), "{encoded}");
-            assert_eq!(decode(&encoded).as_deref(), Some(word), "{encoded}");
+            assert_eq!(decode(&encoded), word, "{encoded}");
         }
-        assert_eq!((encode(b"a b%").as_str(), encode(b"-r-1").as_str()), ("a%20b%25", "%2dr-1"));
-        for bad in ["%2", "%zz", "%é"] {
-            assert_eq!(decode(bad), None, "{bad}");
-        }
+        assert_eq!((encode(b"a b%").as_str(), encode(b"-r-1").as_str()), ("a%20b%25", "%2Dr-1"));
+        assert_eq!(decode("%2dr%c3%a9"), "-ré", "the previous release writes lowercase digits");
     }
 }

@@ -132,9 +132,7 @@ async fn exec(client: &Client, args: LabExecArgs) -> Result<u8, Failure> {
     if encoded {
         let words = std::iter::once(&mut args.node).chain(&mut args.command);
         for word in words {
-            *word = vswitch_deploy::decode(word).ok_or_else(|| {
-                Failure::usage("invalid encoding; --encoded is only for internal use by lab exec")
-            })?;
+            *word = vswitch_deploy::decode(word);
         }
     }
 
