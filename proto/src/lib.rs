@@ -36,6 +36,8 @@ pub mod peer;
 pub mod port_syntax;
 pub mod qemu;
 pub mod security;
+#[cfg(feature = "spelling")]
+pub mod spelling;
 pub mod stored;
 pub mod text;
 pub mod wire;

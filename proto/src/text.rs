@@ -9,9 +9,6 @@
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// Maximum length in characters of a word for which [`nearest`] suggests a correction.
-const MISSPELT_CHARS_MAX: usize = 64;
-
 /// Base code point for escaped bytes. A byte from 0x80 to 0xFF is encoded as this value plus the byte.
 const BYTE_ZERO: u32 = 0xef00;
 
@@ -74,50 +71,6 @@ pub fn natural_key(text: &str) -> (Vec<u8>, String) {
     (key, text.into())
 }
 
-/// Returns the candidate that is closest to a misspelled word, provided that at most a third of the longer word's letters differ.
-/// Swapping two adjacent letters counts as one difference. Case is ignored.
-pub fn nearest<'a>(word: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    let word: Vec<char> = word.chars().take(MISSPELT_CHARS_MAX + 1).collect();
-    if word.len() > MISSPELT_CHARS_MAX {
-        return None;
-    }
-    let rated = candidates.into_iter().filter_map(|candidate| {
-        let letters: Vec<char> = candidate.chars().take(MISSPELT_CHARS_MAX + 1).collect();
-        let wrong_max = word.len().max(letters.len()) / 3;
-        // The edit distance is at least the difference in length.
-        let may_be_near = letters.len().abs_diff(word.len()) <= wrong_max;
-        let wrong = may_be_near.then(|| wrong_letters(&word, &letters))?;
-        (wrong <= wrong_max).then_some((wrong, candidate))
-    });
-    rated.min_by_key(|(wrong, _)| *wrong).map(|(_, candidate)| candidate)
-}
-
-/// Returns the optimal string alignment distance: the minimum number of insertions, deletions, substitutions and swaps of
-/// adjacent letters.
-fn wrong_letters(typed: &[char], meant: &[char]) -> usize {
-    let is_same = |t: usize, m: usize| typed[t].eq_ignore_ascii_case(&meant[m]);
-
-    // The previous two rows of the distance table.
-    let mut last: Vec<usize> = (0..=meant.len()).collect();
-    let mut before: Vec<usize> = Vec::new();
-    for t in 0..typed.len() {
-        let mut row = Vec::with_capacity(last.len());
-        row.push(t + 1);
-        for m in 0..meant.len() {
-            let replaced = last[m] + usize::from(!is_same(t, m));
-            let mut least = replaced.min(last[m + 1] + 1).min(row[m] + 1);
-            if t > 0 && m > 0 && is_same(t, m - 1) && is_same(t - 1, m) {
-                least = least.min(before[m - 1] + 1);
-            }
-            row.push(least);
-        }
-
-        before = core::mem::replace(&mut last, row);
-    }
-
-    last[meant.len()]
-}
-
 /// The error of [`decode`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("line {line} is not UTF-8; save the file as UTF-8")]
@@ -168,31 +121,6 @@ mod tests {
         let sorted =
             ["", "2", "10", "net", "net3", "net-2", "net-2a", "net-009", "net-10", "net-10-1", "net-a"];
         assert!(sorted.is_sorted_by_key(|name| natural_key(name)));
-    }
-
-    #[test]
-    fn only_what_is_near_is_suggested() {
-        let names = ["network", "run", "rm", "ps", "logs", "container1", "web"];
-        for (word, expected) in [
-            ("netwrok", Some("network")),
-            ("nwtork", Some("network")),
-            ("rnu", Some("run")),
-            ("lgos", Some("logs")),
-            ("pss", Some("ps")),
-            ("lo", None),
-            ("we", Some("web")),
-            ("WEB", Some("web")),
-            ("container2", Some("container1")),
-            ("cont", None),
-            ("db", None),
-            ("sp", None),
-            ("nett", None),
-            ("", None),
-        ] {
-            assert_eq!(nearest(word, names), expected, "{word}");
-        }
-        assert_eq!(nearest(&"a".repeat(1000), [&*"a".repeat(999)]), None, "the work has a bound");
-        assert_eq!(nearest("webb", ["wxbc", "web"]), Some("web"), "the nearest one");
     }
 
     #[test]

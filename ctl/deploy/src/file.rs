@@ -11,7 +11,8 @@ use vswitch_lab::node::Bind;
 use vswitch_lab::template::{self, Variables, is_template};
 use vswitch_lab::{Environment, Kind, Lab, Node, Problem, env_file, labels, read};
 use vswitch_proto::id::Name;
-use vswitch_proto::text::{decode, nearest};
+use vswitch_proto::spelling::nearest;
+use vswitch_proto::text::decode;
 
 use crate::artifacts::is_generated;
 

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
-use vswitch_proto::text::nearest;
+use vswitch_proto::spelling::nearest;
 
 use crate::startup::Stages;
 use crate::yaml::{Entry, Yaml};

@@ -2,7 +2,7 @@
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, Command, CommandFactory};
-use vswitch_proto::text::nearest;
+use vswitch_proto::spelling::nearest;
 
 use crate::args::Cli;
 use crate::failure::{USAGE, complain};

@@ -7,7 +7,7 @@ use std::fmt::{self, Display, Formatter};
 use vswitch_proto::api::ErrorKind;
 use vswitch_proto::command::{HOST_NAMESPACE, LAB_NAMES_LABEL};
 use vswitch_proto::id::{ContainerId, Name, NetworkId};
-use vswitch_proto::text::nearest;
+use vswitch_proto::spelling::nearest;
 
 use super::{Container, Feature, Network, Shared, State, View};
 

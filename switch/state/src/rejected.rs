@@ -511,7 +511,7 @@ fn unsupported_option(name: &str, driver: Driver) -> String {
     let valid = format!("valid options are {}", names.join(", "));
 
     let Some(option) = NetworkOption::named(name) else {
-        return match vswitch_proto::text::nearest(name, names.iter().copied()) {
+        return match vswitch_proto::spelling::nearest(name, names.iter().copied()) {
             Some(meant) => format!("unknown driver option {name:?}: did you mean {meant}?"),
             None => format!("unknown driver option {name:?}: {valid}; use --label for custom metadata"),
         };
