@@ -212,4 +212,5 @@ fn dot_and_mermaid_have_the_same_parts() {
 fn a_long_text_is_cut() {
     assert_eq!((cut("short", 5), cut("longer", 5)), ("short".into(), "long…".into()));
     assert_eq!((columns("東京"), cut("東京都", 5)), (4, "東京…".into()));
+    assert_eq!(["Vi\u{1ec7}t", "e\u{301}", "🚀"].map(columns), [4, 1, 2]);
 }

@@ -2,6 +2,8 @@
 
 use std::fmt::{self, Display};
 
+use unicode_width::UnicodeWidthChar;
+
 /// Wrapper that displays a string by passing each character through an escape function.
 pub struct Escaped<'a>(pub &'a str, pub fn(char, &mut fmt::Formatter<'_>) -> fmt::Result);
 
@@ -21,13 +23,13 @@ macro_rules! add_line {
 }
 pub(super) use add_line;
 
-/// Returns the width of text in monospace columns. East Asian characters and symbols take two columns.
+/// Returns the width of text in monospace columns. East Asian characters and emoji take two columns.
 pub fn columns(text: &str) -> i32 {
     text.chars().map(columns_of).sum()
 }
 
 fn columns_of(c: char) -> i32 {
-    if c < '\u{1100}' || matches!(c, '\u{2000}'..='\u{22ff}') { 1 } else { 2 }
+    c.width().unwrap_or(0) as i32
 }
 
 /// Truncates text to `columns_max` columns, ending it with an ellipsis if it was too long.
