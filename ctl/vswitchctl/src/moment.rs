@@ -4,7 +4,7 @@
 use std::str::FromStr;
 
 use jiff::civil::DateTime;
-use jiff::tz::{Offset, TimeZone};
+use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp, ZonedDateTime};
 
 /// The accepted formats of a local time. As in Docker, the smaller units can be omitted.
@@ -78,22 +78,11 @@ fn date(text: &str) -> Option<Moment> {
         return TimeZone::UTC.to_timestamp(civil(text)?).ok().map(Moment::At);
     }
 
-    // An offset such as +09:00 or -03:30.
-    let (rest, offset) = text.split_at_checked(text.len().saturating_sub(6))?;
-    let [sign @ (b'+' | b'-'), h1, h2, b':', m1, m2] = offset.as_bytes() else {
-        return civil(text).map(Moment::Local);
-    };
-
-    let number = |tens: &u8, ones: &u8| {
-        let digit = |byte: &u8| char::from(*byte).to_digit(10);
-        Some(digit(tens)? as i32 * 10 + digit(ones)? as i32)
-    };
-    let seconds = number(h1, h2)? * 3600 + number(m1, m2).filter(|minutes| *minutes < 60)? * 60;
-    let offset = Offset::from_seconds(if *sign == b'-' { -seconds } else { seconds }).ok()?;
-    offset.to_timestamp(civil(rest)?).ok().map(Moment::At)
+    let with_offset = FORMS.iter().find_map(|form| Timestamp::strptime(format!("{form}%:z"), text).ok());
+    with_offset.map(Moment::At).or_else(|| civil(text).map(Moment::Local))
 }
 
-/// Parses a duration in Go's notation, such as `1h30m`, `-1.5h` or `300ms`.
+/// Parses a duration in Go's notation, such as `1h30m`, `-1.5h` or `300ms`. The parser of jiff refuses `.5h` and `1.5h30m`.
 fn duration(text: &str) -> Option<SignedDuration> {
     let (sign, amounts) = match text.as_bytes().first()? {
         b'-' => (-1.0, &text[1..]),
@@ -157,6 +146,8 @@ mod tests {
             ("1m", 1_431_435_030.0),
             ("1.5h", 1_431_429_690.0),
             ("1h30m", 1_431_429_690.0),
+            (".5h", 1_431_433_290.0),
+            ("1.5h30m", 1_431_427_890.0),
             ("250ms", 1_431_435_089.75),
             ("-1h", 1_431_438_690.0),
         ] {
