@@ -5,13 +5,14 @@
 //! lock, but a worker skips the sample rather than wait for the lock.
 
 use std::net::IpAddr;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering::Relaxed};
-use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;
 
 use vswitch_proto::id::PortId;
 
 use vswitch_datapath::forward::DropReason;
+use vswitch_sys::lock;
 
 /// Maximum number of drop samples kept per worker.
 const SAMPLES_MAX: usize = 256;
@@ -138,7 +139,7 @@ impl DropSamples {
     pub(crate) fn forget_unknown_vtep(&self, vtep: IpAddr) {
         let outdated = (DropReason::UnknownVtep, DropPlace::FromHost(vtep));
         for worker in &self.workers {
-            let mut ring = worker.ring.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut ring = lock(&worker.ring);
             for slot in &mut ring.samples {
                 slot.take_if(|sample| (sample.reason, sample.place) == outdated);
             }
@@ -154,7 +155,7 @@ impl DropSamples {
         let after = if after > last { 0 } else { after };
         let mut found: Vec<DropSample> = Vec::new();
         for worker in &self.workers {
-            let ring = worker.ring.lock().unwrap_or_else(PoisonError::into_inner);
+            let ring = lock(&worker.ring);
             found.extend(
                 ring.samples.iter().flatten().filter(|sample| sample.number > after && sample.number <= last),
             );

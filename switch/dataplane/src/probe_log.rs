@@ -2,9 +2,10 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use vswitch_datapath::frame::probe::Probe;
+use vswitch_sys::lock;
 
 /// Maximum number of probes recorded per source address. This is enough for several probe runs, even from a few nodes behind one
 /// NAT. The limit is per source because any host can send probes, and one host must not evict the records of others.
@@ -30,7 +31,7 @@ pub(crate) struct ProbeLog(Mutex<HashMap<IpAddr, VecDeque<ReceivedProbe>>>);
 
 impl ProbeLog {
     pub(crate) fn record(&self, received: ReceivedProbe) {
-        let mut sources = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sources = lock(&self.0);
         if sources.len() == SOURCES_MAX && !sources.contains_key(&received.from) {
             let any = sources.keys().next().copied();
             if let Some(any) = any {
@@ -52,7 +53,7 @@ impl ProbeLog {
 
     /// Removes the probes of the probe run `run`, and returns their source addresses.
     pub(crate) fn take_sources(&self, run: u64) -> Vec<IpAddr> {
-        let mut sources = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sources = lock(&self.0);
         let mut taken = Vec::new();
         for (source, log) in sources.iter_mut() {
             let before = log.len();
@@ -66,7 +67,7 @@ impl ProbeLog {
 
     /// Returns the received probes that belong to the probe run `run`.
     pub(crate) fn of(&self, run: u64) -> Vec<ReceivedProbe> {
-        let sources = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let sources = lock(&self.0);
         sources.values().flatten().filter(|received| received.probe.run_id == run).copied().collect()
     }
 }

@@ -66,7 +66,7 @@ use std::num::NonZeroUsize;
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError, SyncSender};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
@@ -92,6 +92,7 @@ use vswitch_proto::api::PortCounters;
 use vswitch_proto::id::{MacAddr, PortId};
 use vswitch_proto::wire::encapsulation::Encapsulation;
 use vswitch_proto::wire::vnet_hdr;
+use vswitch_sys::lock;
 use vswitch_sys::netns::NetNs;
 use vswitch_sys::ring::SharedFd;
 use vswitch_sys::vitals::Vitals;
@@ -459,7 +460,7 @@ impl Dataplane {
         device: impl Into<Device>,
         config: PortConfig,
     ) -> Result<(), AttachError> {
-        let mut output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut output = lock(&self.output);
         if output.get(port).is_some() {
             return Err(AttachError::Attached(port));
         }
@@ -528,7 +529,7 @@ impl Dataplane {
         let deadline = Instant::now() + QUEUED_FRAMES_TIMEOUT;
         // Release the lock between the checks, and keep no link, so that other ports can be attached and detached.
         let has_unread_frames = |port: &PortId| {
-            let output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
+            let output = lock(&self.output);
             output.get(*port).is_some_and(|link| link.has_unread_frames())
         };
 
@@ -539,7 +540,7 @@ impl Dataplane {
             }
 
             // A worker runs a command only after it has handled the frames that it has read. Other calls report a broken worker.
-            let _one_command_each = self.output.lock().unwrap_or_else(PoisonError::into_inner);
+            let _one_command_each = lock(&self.output);
             for index in 0..self.workers.len() {
                 let _ = self.command(index, |_| ());
             }
@@ -550,7 +551,7 @@ impl Dataplane {
     ///
     /// Dropping the result does not remove a persistent device. Use [`Device::delete`] to remove it.
     pub fn detach(&self, port: PortId) -> Result<Option<Device>, DetachError> {
-        let mut output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut output = lock(&self.output);
         let Some(link) = output.detach(port) else { return Ok(None) };
         self.counters.remove_port(port);
 
@@ -574,7 +575,7 @@ impl Dataplane {
         settings: &LinkSettings,
         impairments: PortImpairments,
     ) -> Result<(), SetLinkError> {
-        let links = self.output.lock().unwrap_or_else(PoisonError::into_inner);
+        let links = lock(&self.output);
         let Some(link) = links.get(port) else { return Ok(()) };
         link.set(settings);
         Ok(self.command(link.worker, move |worker| worker.impair(port, impairments))?)
@@ -582,7 +583,7 @@ impl Dataplane {
 
     /// Records whether the kernel splits GSO frames on their way to a port's container, and returns the previous value.
     pub fn set_splits_in_kernel(&self, port: PortId, splits: bool) -> Result<bool, WorkerError> {
-        let links = self.output.lock().unwrap_or_else(PoisonError::into_inner);
+        let links = lock(&self.output);
         let did_split =
             links.get(port).is_some_and(|link| link.splits_in_kernel.swap(splits, Ordering::Relaxed));
 
@@ -595,7 +596,7 @@ impl Dataplane {
 
     /// Sets the carrier state of a port's device. Does nothing if the port has no device.
     pub fn set_carrier(&self, port: PortId, has_carrier: bool) -> Result<(), SetLinkError> {
-        let links = self.output.lock().unwrap_or_else(PoisonError::into_inner);
+        let links = lock(&self.output);
         let Some(link) = links.get(port) else { return Ok(()) };
         let set = link.device.set_carrier(has_carrier);
         unless_gone(set).map_err(|source| SetLinkError::Device { port, source })
@@ -603,7 +604,7 @@ impl Dataplane {
 
     /// Returns the counters of an impaired port, given the number of frames that its TAP has dropped so far.
     pub fn impairment_stats(&self, port: PortId, tap_drops: u64) -> Option<PortImpairmentStats> {
-        let links = self.output.lock().unwrap_or_else(PoisonError::into_inner);
+        let links = lock(&self.output);
         self.command(links.get(port)?.worker, move |worker| {
             worker.pipeline.impairments.stats(port, tap_drops)
         })
@@ -612,7 +613,7 @@ impl Dataplane {
 
     /// See [`Device::tap_interface`].
     pub fn tap_interface(&self, port: PortId) -> Option<(NetNs, String)> {
-        self.output.lock().unwrap_or_else(PoisonError::into_inner).get(port)?.device.tap_interface()
+        lock(&self.output).get(port)?.device.tap_interface()
     }
 
     /// Replaces the published TCP and UDP ports of the container on the switch port `port`. Connections to the sockets in
@@ -621,7 +622,7 @@ impl Dataplane {
     /// For a container on this host, the switch port must have a device, and detaching that device unpublishes the ports. A
     /// container on another host needs no device.
     pub fn publish_ports(&self, port: PortId, publications: Vec<Publication>) -> Result<(), PublishError> {
-        let output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
+        let output = lock(&self.output);
         self.command(self.owner(&output, port), move |worker| worker.publish(port, publications))?
             .map_err(|source| PublishError::Poll { port, source })
     }
@@ -633,7 +634,7 @@ impl Dataplane {
         udp_ports: BTreeSet<u16>,
         until: Instant,
     ) -> Result<(), WorkerError> {
-        let output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
+        let output = lock(&self.output);
         self.command(self.owner(&output, port), move |worker| {
             worker.pipeline.gateway.expect_publication(port, udp_ports, until);
         })
@@ -641,13 +642,13 @@ impl Dataplane {
 
     /// Returns the clients of the published UDP ports of the container on the switch port `port`.
     pub fn udp_clients(&self, port: PortId) -> Result<Vec<UdpClient>, WorkerError> {
-        let output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
+        let output = lock(&self.output);
         self.command(self.owner(&output, port), move |worker| worker.pipeline.gateway.udp_clients(port))
     }
 
     /// Adds the [clients](Dataplane::udp_clients) that a previous daemon had. Publish the ports first.
     pub fn restore_udp_clients(&self, port: PortId, clients: Vec<UdpClient>) -> Result<(), WorkerError> {
-        let output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
+        let output = lock(&self.output);
         self.command(self.owner(&output, port), move |worker| {
             worker.pipeline.gateway.restore_udp_clients(port, &clients);
         })
@@ -659,7 +660,7 @@ impl Dataplane {
         port: PortId,
         sockets: Vec<ContainerSocket>,
     ) -> Result<Vec<ContainerSocket>, WorkerError> {
-        let output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
+        let output = lock(&self.output);
         let Some(link) = output.get(port) else { return Ok(Vec::new()) };
         self.command(link.worker, move |worker| {
             let (gateway, cx) = worker.pipeline.gateway(Instant::now());
@@ -689,8 +690,8 @@ impl Dataplane {
         encapsulation: Encapsulation,
         underlay: Option<Underlay>,
     ) -> Result<(), SetUnderlayError> {
-        let _one_command_each = self.output.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut tunnels = self.tunnels.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one_command_each = lock(&self.output);
+        let mut tunnels = lock(&self.tunnels);
         let current = &mut tunnels.underlays[encapsulation as usize];
         let before = std::mem::replace(current, underlay.map(Arc::new));
 
@@ -722,7 +723,7 @@ impl Dataplane {
     /// Calls `work` with an underlay, or returns `None` if it is not set. The lock is held meanwhile, so that no old socket is still
     /// open when [`Dataplane::set_underlay`] returns.
     fn with_underlay<T>(&self, encapsulation: Encapsulation, work: impl FnOnce(&Underlay) -> T) -> Option<T> {
-        let tunnels = self.tunnels.lock().unwrap_or_else(PoisonError::into_inner);
+        let tunnels = lock(&self.tunnels);
         tunnels.underlays[encapsulation as usize].as_deref().map(work)
     }
 
@@ -770,7 +771,7 @@ impl Dataplane {
 
     /// Writes a frame to a port's interface without updating any counter. Returns `None` if the port has no device.
     pub fn write_uncounted(&self, port: PortId, frame: &[u8]) -> Option<io::Result<()>> {
-        let output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
+        let output = lock(&self.output);
         let device = &output.get(port)?.device;
         let written = device.send(&[&[0; vnet_hdr::HEADER_BYTES], frame].map(IoSlice::new), None);
         device.wake_worker();
@@ -788,7 +789,7 @@ impl Dataplane {
     }
 
     fn with_vm<T>(&self, port: PortId, work: impl FnOnce(&VmDevice) -> T) -> Option<T> {
-        match &self.output.lock().unwrap_or_else(PoisonError::into_inner).get(port)?.device {
+        match &lock(&self.output).get(port)?.device {
             Device::Vm(vm) => Some(work(vm)),
             Device::Tap(_) | Device::Xdp(_) => None,
         }
@@ -796,7 +797,7 @@ impl Dataplane {
 
     /// Returns whether a port has working AF_XDP sockets on this interface.
     pub fn has_xdp(&self, port: PortId, link: &XdpLink) -> bool {
-        let output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
+        let output = lock(&self.output);
         output.get(port).is_some_and(|port| matches!(&port.device, Device::Xdp(xdp) if xdp.serves(link)))
     }
 
@@ -811,12 +812,12 @@ impl Dataplane {
     }
 
     pub fn has_device(&self, port: PortId) -> bool {
-        self.output.lock().unwrap_or_else(PoisonError::into_inner).get(port).is_some()
+        lock(&self.output).get(port).is_some()
     }
 
     /// Returns the network namespace of a port's interface, or `None` if the port has no device or the kernel does not report it.
     pub fn locate(&self, port: PortId) -> Option<NetNs> {
-        let output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
+        let output = lock(&self.output);
         output.get(port)?.device.namespace()
     }
 
@@ -858,7 +859,7 @@ impl Dataplane {
     /// Writes a frame, which starts with a virtio-net header, to a port. Does nothing if the port has no device.
     fn emit(&self, port: PortId, raw: &[u8]) {
         // The lock ensures that the counters have a single writer and that the device is not detached during the write.
-        let output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
+        let output = lock(&self.output);
         if output.get(port).is_some() {
             output.emit(port, &[IoSlice::new(raw)]);
             output.flush(Device::wake_worker);
@@ -882,7 +883,7 @@ impl Dataplane {
 
     pub fn totals(&self) -> Totals {
         let mut totals = self.counters.totals();
-        let tunnels = self.tunnels.lock().unwrap_or_else(PoisonError::into_inner);
+        let tunnels = lock(&self.tunnels);
         let present: u64 = tunnels.underlays.iter().flatten().map(|underlay| underlay.overflows()).sum();
         totals.tunnel.rx_overflows = tunnels.rx_overflows + present;
         totals
@@ -894,7 +895,7 @@ impl Dataplane {
         for index in 0..self.workers.len() {
             let mut after = None;
             loop {
-                let _one_command_each = self.output.lock().unwrap_or_else(PoisonError::into_inner);
+                let _one_command_each = lock(&self.output);
                 let page = self.command(index, move |worker| worker.pipeline.gateway.list(after))?;
                 flows.extend(page.flows);
                 after = page.last;
@@ -919,13 +920,13 @@ impl Dataplane {
     /// Makes the workers stop reading from all devices and sockets for good, so that another process can take those over. The workers
     /// still execute commands.
     pub fn stop(&self) -> Result<(), WorkerError> {
-        let _one_command_each = self.output.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one_command_each = lock(&self.output);
         (0..self.workers.len()).try_for_each(|index| self.command(index, WorkerLoop::stop))
     }
 
     /// Returns the [descriptors](crate::tap::Tap::descriptors) of each persistent TAP.
     pub fn persistent_taps(&self) -> Vec<Vec<SharedFd>> {
-        let output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
+        let output = lock(&self.output);
         let taps = output.links().filter_map(|(_, link)| match &link.device {
             Device::Tap(tap) if tap.is_persistent() => Some(tap.descriptors()),
             Device::Tap(_) | Device::Vm(_) | Device::Xdp(_) => None,
@@ -943,7 +944,7 @@ impl Dataplane {
         call: impl Fn(&mut Gateway, &Context<'_>) + Copy + Send + 'static,
     ) -> Result<(), WorkerError> {
         (0..self.workers.len()).try_for_each(|index| {
-            let _one_command_each = self.output.lock().unwrap_or_else(PoisonError::into_inner);
+            let _one_command_each = lock(&self.output);
             self.command(index, move |worker| {
                 let (gateway, cx) = worker.pipeline.gateway(Instant::now());
                 call(gateway, &cx);

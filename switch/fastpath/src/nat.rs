@@ -17,10 +17,11 @@ use std::mem::offset_of;
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use vswitch_proto::id::{MacAddr, PortId};
 use vswitch_proto::wire::ethernet::{ETHERTYPE_IPV4, ETHERTYPE_IPV6};
+use vswitch_sys::lock;
 use zerocopy::{IntoBytes, transmute};
 
 use crate::layout::{
@@ -178,10 +179,6 @@ pub struct Translation {
 /// Removing them takes two system calls.
 #[derive(Debug)]
 pub struct Disabled(Translation);
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 impl Connection {
     fn ends(&self) -> [FlowKey; 2] {

@@ -3,9 +3,10 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use vswitch_proto::id::Vni;
+use vswitch_sys::lock;
 
 use crate::layout::FlowKey;
 use crate::maps::Maps;
@@ -36,7 +37,7 @@ impl DivertedReplies {
         is_diverted: bool,
     ) -> io::Result<()> {
         let key = FlowKey::new(vni.get(), container, client);
-        let mut count = self.count.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut count = lock(&self.count);
         if is_diverted {
             self.maps.divert_replies(key)?;
             *count += 1;

@@ -19,6 +19,7 @@ use vswitch_datapath::frame::headers::{Headers, PROTOCOL_TCP};
 use vswitch_datapath::gateway::clients::LocalClient;
 use vswitch_datapath::tables::{Map, Set};
 use vswitch_proto::id::Vni;
+use vswitch_sys::lock;
 
 use crate::Context;
 
@@ -86,7 +87,7 @@ impl HairpinTable {
     }
 
     fn sockets(&self) -> MutexGuard<'_, Map<HairpinSocket, LocalClient>> {
-        self.sockets.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.sockets)
     }
 
     fn replies(&self) -> RwLockWriteGuard<'_, Set<HairpinFlow>> {

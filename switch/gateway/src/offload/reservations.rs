@@ -8,7 +8,7 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::Thread;
 use std::time::{Duration, Instant};
 use std::{io, thread};
@@ -20,8 +20,8 @@ use nix::unistd::Pid;
 use vswitch_datapath::gateway::tcp::segment::Seq;
 use vswitch_fastpath::nat::{Connection, Disabled};
 use vswitch_sys::bpf::Program;
-use vswitch_sys::schedule;
 use vswitch_sys::tcp::{self, ReservingSocket};
+use vswitch_sys::{lock, schedule};
 
 use crate::FlowTuple;
 
@@ -318,7 +318,7 @@ impl Reservations {
 
 impl Drop for Reservations {
     fn drop(&mut self) {
-        self.pool.lock().unwrap_or_else(PoisonError::into_inner).has_worker_ended = true;
+        lock(&self.pool).has_worker_ended = true;
         self.thread.unpark();
     }
 }
@@ -330,7 +330,7 @@ fn work(filters: &Filters, pool: &Mutex<Pool>) {
     // If these calls are not permitted, the thread keeps the worker's scheduling settings.
     let _ = schedule::set_slice(SLICE);
     let _ = schedule::use_idle_time();
-    let pool = || pool.lock().unwrap_or_else(PoisonError::into_inner);
+    let pool = || lock(pool);
     while !pool().has_worker_ended {
         if pool().needs_watching(Instant::now()) {
             thread::park_timeout(SPARE_FOR);
