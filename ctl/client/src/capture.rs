@@ -12,20 +12,20 @@ const BLOCK_BYTES_MAX: usize = 1 << 20;
 /// A running packet capture.
 #[derive(Debug)]
 pub struct Capture {
-    number: Option<String>,
+    number: String,
     body: Incoming,
     received: Vec<u8>,
 }
 
 impl Capture {
-    pub(crate) fn new(number: Option<String>, body: Incoming) -> Capture {
+    pub(crate) fn new(number: String, body: Incoming) -> Capture {
         Capture { number, body, received: Vec::new() }
     }
 
-    /// Returns the capture's number. `DELETE /v1/capture/{number}` stops the capture and flushes its last frames. Older daemons
-    /// assign no number, and stop the capture when the connection closes.
+    /// Returns the capture's number. `DELETE /v1/capture/{number}` stops the capture and flushes its last frames. The result is
+    /// never `None`.
     pub fn number(&self) -> Option<&str> {
-        self.number.as_deref()
+        Some(&self.number)
     }
 
     /// Waits for one or more complete blocks. Returns `None` at the end of the capture.

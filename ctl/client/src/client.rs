@@ -117,7 +117,8 @@ impl Client {
     /// As [`Client::fetch`].
     pub async fn capture(&self, call: Call) -> Result<Capture, Error> {
         let response = self.begin(call).await?;
-        let number = number(&response, api::CAPTURE_HEADER);
+        let number = number(&response, api::CAPTURE_HEADER)
+            .ok_or_else(|| Error::Foreign("a capture without a number".into()))?;
         Ok(Capture::new(number, response.into_body()))
     }
 

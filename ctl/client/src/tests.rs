@@ -240,16 +240,3 @@ fn a_blocking_client_needs_no_runtime() {
     assert_eq!(created.id, "abc");
     thread.join().unwrap();
 }
-
-#[tokio::test]
-async fn a_capture_has_a_number_unless_its_daemon_is_of_an_earlier_version() {
-    for (header, number) in [("vswitch-capture: 7\r\n", Some("7")), ("", None)] {
-        let f = fixture();
-        let head = format!("HTTP/1.1 200 OK\r\n{header}content-length: 0\r\n\r\n");
-        let server = tokio::spawn(serve(f.listener, vec![head]));
-        let mut capture = f.client.capture(Call::get(&["capture"])).await.unwrap();
-        assert_eq!(capture.number(), number);
-        assert_eq!(capture.next().await.unwrap(), None);
-        server.await.unwrap();
-    }
-}

@@ -43,7 +43,7 @@ pub async fn execute(client: &Client, args: CaptureArgs) -> Result<u8, Failure> 
     // must be able to interrupt that.
     let stop = catch_signals()?;
 
-    let number = capture.number().map(String::from);
+    let number = capture.number().expect("every capture has a number").to_owned();
     let mut tally = Tally::default();
     let copied = tokio::select! {
         copied = copy(client, &mut capture, &mut output, &mut tally) => copied,
@@ -72,12 +72,9 @@ async fn copy(
 }
 
 /// Waits for the user to interrupt, then asks the daemon to stop the capture. The daemon then sends the remaining frames and
-/// closes the stream. This function returns only if the daemon is too old to support that request.
-async fn end(client: &Client, number: Option<String>, stop: Stop) {
+/// closes the stream. This function never returns.
+async fn end(client: &Client, number: String, stop: Stop) {
     stopped(stop).await;
-    let Some(number) = number else {
-        return complain("vswitchd is an older version, so the last frames of the capture may be missing");
-    };
     let ended = client.perform(Call::delete(&["capture", &number])).await;
     // The capture may have already ended by itself.
     if let Err(failure) = ended
