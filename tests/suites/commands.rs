@@ -2,7 +2,6 @@
 
 use anyhow::ensure;
 use serde_json::Value;
-use vswitch_proto::api::Version;
 use vswitch_proto::stored::{NEWEST, OLDEST};
 use vswitch_tests::process::Process;
 use vswitch_tests::wait::eventually;
@@ -44,9 +43,6 @@ fn versions_name_the_commit_and_the_protocol_levels() {
     let expected =
         format!("vswitchd {} (commit {commit}, protocol levels {levels})\n", env!("CARGO_PKG_VERSION"));
     assert_eq!(lab.run(&["vswitchd", "--version"]).stdout, expected);
-
-    let older = r#"{"version": "0.1.0", "api": "v1", "node_name": "host1", "kernel": "6.1.0"}"#;
-    assert_eq!(serde_json::from_str::<Version>(older).unwrap().commit, None);
 }
 
 #[test]

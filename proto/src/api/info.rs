@@ -37,7 +37,7 @@ pub struct Info {
     pub ports_down: u32,
     pub data_plane: DataPlaneInfo,
     pub cluster: ClusterInfo,
-    /// Protocol level whose features the node may use, or 0 if the daemon is too old to report it.
+    /// Protocol level whose features the node may use.
     #[serde(default)]
     pub protocol_level: u8,
     pub docker: DockerInfo,

@@ -70,14 +70,11 @@ pub struct Version {
     pub api: String,
     pub node_name: String,
     pub kernel: String,
-    /// Git commit that the daemon was built from, or `unknown`. Version 0.1.0 does not report it.
-    #[serde(default)]
+    /// Git commit that the daemon was built from, or `unknown`.
     pub commit: Option<String>,
-    /// Oldest protocol level that the daemon supports. Version 0.1.0 does not report it.
-    #[serde(default)]
+    /// Oldest protocol level that the daemon supports.
     pub oldest_level: Option<u8>,
-    /// Newest protocol level that the daemon supports. Version 0.1.0 does not report it.
-    #[serde(default)]
+    /// Newest protocol level that the daemon supports.
     pub newest_level: Option<u8>,
 }
 

@@ -10,9 +10,6 @@ use crate::completion;
 use crate::failure::{Failure, print};
 use crate::listing::show;
 
-/// Shown for a field that an older daemon does not report.
-const UNKNOWN: &str = "unknown";
-
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct Versions {
@@ -46,8 +43,8 @@ pub async fn version(client: &Client, args: VersionArgs, commit: &str) -> Result
     let (server, failure) = match answer {
         Ok(v) => {
             let Version { version, api, node_name, kernel, commit, oldest_level, newest_level } = v;
-            let git_commit = commit.unwrap_or_else(|| UNKNOWN.into());
-            let protocol_levels = oldest_level.zip(newest_level).map_or_else(|| UNKNOWN.into(), range);
+            let git_commit = commit.unwrap_or_default();
+            let protocol_levels = oldest_level.zip(newest_level).map(range).unwrap_or_default();
             (
                 Some(ServerVersion {
                     version,
