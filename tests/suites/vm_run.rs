@@ -1,8 +1,7 @@
 //! Virtual machines that vswitch runs: their seeds, their disks, and the commands `vm run`, `vm ssh`, `vm ls` and `vm rm`.
 
-use std::io::{Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::{fs, thread};
+use std::{fs, io, thread};
 
 use serde_json::{Value, json};
 use vswitch_tests::ctl::assert_says;
@@ -304,8 +303,8 @@ fn prune_keeps_stopped_virtual_machines_and_their_networks() {
     }
 }
 
-/// Forwards a socket of `lab` to the daemon of `other`, as `ssh -L` does. Renaming the key `BootID` imitates version 0.2.0.
-fn forward(lab: &Lab, path: &str, other: &Lab, boot_id_key: &'static str) {
+/// Forwards a socket of `lab` to the daemon of `other`, as `ssh -L` does.
+fn forward(lab: &Lab, path: &str, other: &Lab) {
     let (listener, socket) = (UnixListener::bind(lab.path(path)).unwrap(), other.socket());
     thread::spawn(move || {
         for client in listener.incoming().flatten() {
@@ -313,13 +312,7 @@ fn forward(lab: &Lab, path: &str, other: &Lab, boot_id_key: &'static str) {
             for (mut from, mut to) in
                 [(client.try_clone().unwrap(), server.try_clone().unwrap()), (server, client)]
             {
-                thread::spawn(move || {
-                    let mut bytes = vec![0; 1 << 16];
-                    while let Ok(count @ 1..) = from.read(&mut bytes) {
-                        let text = String::from_utf8_lossy(&bytes[..count]);
-                        _ = to.write_all(text.replace("BootID", boot_id_key).as_bytes());
-                    }
-                });
+                thread::spawn(move || io::copy(&mut from, &mut to));
             }
         }
     });
@@ -330,18 +323,15 @@ fn commands_for_another_host_delete_no_disks() {
     let Some(lab) = lab_with_image() else { return };
     lab.ok(&["vm", "run", "--no-kvm", "-m16m", IMAGE, "--", "-S"]);
     // The other host has the same data directory.
-    let (before, other) = (files(&lab), Lab::with_idle(&["far", "new", "old"]));
-    forward(&lab, "/tmp/new", &other, "BootID");
-    forward(&lab, "/tmp/old", &other, "Unused");
-    assert_eq!(lab.ok(&["-H", "/tmp/new", "rm", "-f", "far"]), "far\n");
+    let (before, other) = (files(&lab), Lab::with_idle(&["far", "disguised"]));
+    forward(&lab, "/tmp/other", &other);
+    assert_eq!(lab.ok(&["-H", "/tmp/other", "rm", "-f", "far"]), "far\n");
     assert_eq!(files(&lab), before);
     // The forwarded socket takes the place of the local one. Unlike the hosts of a test, real hosts have different boot IDs.
     lab.sh(r#"cat /proc/sys/kernel/random/uuid >/tmp/boot_id && unshare -m sh -ec '
         mount --bind /tmp/boot_id /proc/sys/kernel/random/boot_id
-        for version in new old; do
-            mount --bind /tmp/$version "$(/mnt/vswitchctl info -f {{.Socket}})"
-            /mnt/vswitchctl rm -f $version
-        done'"#);
+        mount --bind /tmp/other "$(/mnt/vswitchctl info -f {{.Socket}})"
+        /mnt/vswitchctl rm -f disguised'"#);
     assert_eq!((files(&lab), other.names().len()), (before, 0));
 }
 

@@ -195,10 +195,8 @@ pub struct Node {
     pub address: SocketAddr,
     pub vtep: IpAddr,
     /// Whether the node is behind NAT. Its address is then private, and its `vtep` only identifies it.
-    #[serde(default)]
     pub is_behind_nat: bool,
     /// The node that relays encrypted packets from the node that handled the request to this node, if any.
-    #[serde(default)]
     pub relay: Option<Name>,
     pub role: Role,
     /// Intended role. A learner is promoted once it has caught up with the leader and the cluster has fewer than the maximum
@@ -217,7 +215,6 @@ pub struct Node {
     /// Number of endpoints that the node has in overlay networks.
     pub leases: u64,
     /// Problems that the node reports about itself; empty if it does not respond.
-    #[serde(default)]
     pub problems: Vec<Problem>,
 }
 
@@ -243,7 +240,6 @@ pub struct ClusterHealth {
     /// Errors, each a single line that states the problem and how to fix it. Empty if the cluster is healthy.
     pub problems: Vec<String>,
     /// Warnings about limitations that are not errors, one line each.
-    #[serde(default)]
     pub warnings: Vec<String>,
 }
 

@@ -165,7 +165,6 @@ pub struct ContainerSummary {
     /// Names of the container's networks, in interface order.
     pub networks: Vec<String>,
     /// Published and exposed ports. Empty unless the container is running.
-    #[serde(default)]
     pub ports: Vec<ListedPort>,
     pub labels: BTreeMap<String, String>,
     /// Reasons why operations on the container are still pending. Empty if none is pending.
@@ -185,22 +184,16 @@ pub struct Container {
     pub args: Vec<String>,
     pub state: ContainerState,
     /// Root directory given with `--rootfs`, which takes the place of a Docker image. Empty if none was given.
-    #[serde(default)]
     pub image: String,
     /// Operating system, always `linux`.
-    #[serde(default)]
     pub platform: String,
     /// Always empty, as are `MountLabel`, `ProcessLabel` and `AppArmorProfile`. In Docker, this is the storage driver.
-    #[serde(default)]
     pub driver: String,
-    #[serde(default)]
     pub mount_label: String,
-    #[serde(default)]
     pub process_label: String,
-    #[serde(default)]
     pub app_armor_profile: String,
     /// Always null, because commands run with `exec` have no IDs.
-    #[serde(default, rename = "ExecIDs")]
+    #[serde(rename = "ExecIDs")]
     pub exec_ids: Option<Vec<String>>,
     /// Kind of container: `lab` (run by vswitch), `adopted`, `vm`, `docker`, `podman` or `cni`.
     pub kind: String,
@@ -210,9 +203,7 @@ pub struct Container {
     pub log_path: String,
     pub config: ContainerConfig,
     /// Number of times the restart policy has restarted the container since a user last started it.
-    #[serde(default)]
     pub restart_count: u32,
-    #[serde(default)]
     pub mounts: Vec<MountPoint>,
     pub host_config: HostConfig,
     pub network_settings: NetworkSettings,
@@ -224,7 +215,7 @@ pub struct Container {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "PascalCase", default)]
+#[serde(rename_all = "PascalCase")]
 pub struct ContainerState {
     /// State of the container: `created`, `running`, `restarting` or `exited`.
     pub status: String,
@@ -246,7 +237,7 @@ pub struct ContainerState {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "PascalCase", default)]
+#[serde(rename_all = "PascalCase")]
 pub struct ContainerConfig {
     pub hostname: String,
     pub domainname: String,
@@ -285,14 +276,14 @@ pub struct HostConfig {
     /// For an adopted container, the path of its network namespace. If it was adopted by PID, this is the namespace of that
     /// process.
     pub netns: String,
-    #[serde(flatten, default)]
+    #[serde(flatten)]
     pub settings: HostSettings,
 }
 
 /// Settings in `HostConfig` that come from the flags of `run`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "PascalCase", default)]
+#[serde(rename_all = "PascalCase")]
 pub struct HostSettings {
     /// Bind mounts as `HOST:CONTAINER` or `HOST:CONTAINER:ro`.
     pub binds: Vec<String>,
@@ -329,7 +320,7 @@ pub struct HostSettings {
 /// Logging configuration for the container's output.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "PascalCase", default)]
+#[serde(rename_all = "PascalCase")]
 pub struct LogConfig {
     /// Name of the log driver, always `json-file`.
     #[serde(rename = "Type")]
@@ -380,33 +371,28 @@ pub struct MountPoint {
 #[serde(rename_all = "PascalCase")]
 pub struct NetworkSettings {
     /// Always empty, because containers are not attached to a Linux bridge.
-    #[serde(default)]
     pub bridge: String,
     /// Exposed and published ports. Empty unless the container is running.
-    #[serde(default)]
     pub ports: PortMap,
-    #[serde(default, rename = "SandboxID")]
+    #[serde(rename = "SandboxID")]
     pub sandbox_id: String,
     /// Path of the network namespace, if the container is running.
-    #[serde(default)]
     pub sandbox_key: String,
     /// ID of the container's endpoint in the default network `bridge`. The gateway, IP address and MAC address fields of this
     /// object describe the same endpoint.
-    #[serde(default, rename = "EndpointID")]
+    #[serde(rename = "EndpointID")]
     pub endpoint_id: String,
-    #[serde(default)]
     pub gateway: String,
-    #[serde(default, rename = "GlobalIPv6Address")]
+    #[serde(rename = "GlobalIPv6Address")]
     pub global_ipv6_address: String,
-    #[serde(default, rename = "GlobalIPv6PrefixLen")]
+    #[serde(rename = "GlobalIPv6PrefixLen")]
     pub global_ipv6_prefix_len: u8,
-    #[serde(default, rename = "IPAddress")]
+    #[serde(rename = "IPAddress")]
     pub ip_address: String,
-    #[serde(default, rename = "IPPrefixLen")]
+    #[serde(rename = "IPPrefixLen")]
     pub ip_prefix_len: u8,
-    #[serde(default, rename = "IPv6Gateway")]
+    #[serde(rename = "IPv6Gateway")]
     pub ipv6_gateway: String,
-    #[serde(default)]
     pub mac_address: String,
     /// Endpoints of the container, keyed by network name.
     pub networks: BTreeMap<String, EndpointSettings>,
@@ -426,16 +412,16 @@ pub struct EndpointIpamConfig {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct EndpointSettings {
     /// Requested addresses; null if none were requested.
-    #[serde(rename = "IPAMConfig", default)]
+    #[serde(rename = "IPAMConfig")]
     pub ipam_config: Option<EndpointIpamConfig>,
     /// Always null, because Docker's container links are not supported.
-    #[serde(rename = "Links", default)]
+    #[serde(rename = "Links")]
     pub links: Option<Vec<String>>,
     /// Rate limit under the key `vswitch.rate`, if one applies. The endpoint's limit takes precedence over the network's.
-    #[serde(rename = "DriverOpts", default)]
+    #[serde(rename = "DriverOpts")]
     pub driver_opts: Option<BTreeMap<String, String>>,
     /// Always 0, because the container's first network provides the default route.
-    #[serde(rename = "GwPriority", default)]
+    #[serde(rename = "GwPriority")]
     pub gw_priority: i32,
     #[serde(rename = "NetworkID")]
     pub network_id: String,
@@ -460,7 +446,7 @@ pub struct EndpointSettings {
     #[serde(rename = "Aliases")]
     pub aliases: Vec<String>,
     /// DNS names of the container in this network.
-    #[serde(rename = "DNSNames", default)]
+    #[serde(rename = "DNSNames")]
     pub dns_names: Vec<String>,
     /// Socket of the endpoint. Present only for a virtual machine.
     #[serde(rename = "Socket", default, skip_serializing_if = "Option::is_none")]

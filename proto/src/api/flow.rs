@@ -43,10 +43,8 @@ pub struct Flow {
     pub host: Option<SocketAddr>,
     pub state: String,
     /// Path of the flow's packets: `socket` if proxied through a host socket, or `kernel` if offloaded.
-    #[serde(default)]
     pub path: String,
     /// Reason why the flow is not offloaded to the kernel, such as `firewall rule`. Empty if the flow is offloaded.
-    #[serde(default)]
     pub reason: String,
     /// Payload bytes that the container sent.
     pub sent_bytes: u64,

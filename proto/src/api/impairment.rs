@@ -19,19 +19,15 @@ pub struct Impaired {
     /// Name of the interface inside the container. Name of the network if the interface does not exist or its name is ambiguous.
     pub interface: String,
     /// Whether the impairment acts on the frames that the interface receives. An interface can have a row for each direction.
-    #[serde(default)]
     pub inbound: bool,
     /// The destinations, if this row is one of the interface's rules.
-    #[serde(default)]
     #[cfg_attr(feature = "schema", schemars(with = "Vec<String>"))]
     pub to: Vec<Destination>,
     pub network: Name,
     pub network_id: NetworkId,
     /// MTU of the network. Queue lengths and losses count packets of up to this size.
-    #[serde(default)]
     pub mtu: u32,
     /// Time at which the counters were read, in milliseconds since the Unix epoch.
-    #[serde(default)]
     pub time_ms: u64,
     /// Whether the link is up.
     pub up: bool,
@@ -40,10 +36,8 @@ pub struct Impaired {
     /// Measured impairment, in the same format as `asked`.
     pub achieved: String,
     /// The reason why the link does not behave as requested, for example because vswitchd could not keep up. Usually empty.
-    #[serde(default)]
     pub warning: String,
     /// Whether the link passes no frames because vswitchd has lost its copy of the schedule or the trace.
-    #[serde(default)]
     pub file_lost: bool,
     #[serde(flatten)]
     pub impairment: Impairment,

@@ -18,7 +18,7 @@ pub struct Info {
     pub api_version: String,
     pub kernel_version: String,
     /// Boot ID of the daemon's host as 32 hexadecimal digits, or empty if it is unknown.
-    #[serde(default, rename = "BootID")]
+    #[serde(rename = "BootID")]
     pub boot_id: String,
     /// Number of CPUs that the daemon may use.
     #[serde(rename = "NCPU")]
@@ -38,7 +38,6 @@ pub struct Info {
     pub data_plane: DataPlaneInfo,
     pub cluster: ClusterInfo,
     /// Protocol level whose features the node may use.
-    #[serde(default)]
     pub protocol_level: u8,
     pub docker: DockerInfo,
     pub limits: LimitsInfo,
@@ -49,10 +48,8 @@ pub struct Info {
     pub data_dir: String,
     pub socket: String,
     /// Number of pending operations that cannot be completed yet.
-    #[serde(default)]
     pub waiting_count: u32,
     /// Details of the first few pending operations.
-    #[serde(default)]
     pub waiting: Vec<Waiting>,
     /// Warnings, each a single line that states the problem and how to fix it.
     pub warnings: Vec<String>,
@@ -85,17 +82,13 @@ pub struct DataPlaneInfo {
     /// Reason why the I/O engine was selected.
     pub engine_reason: String,
     /// Type of interface that containers get: `tap` or `veth`.
-    #[serde(default)]
     pub ports: String,
     /// Reason why the interface type was selected.
-    #[serde(default)]
     pub ports_reason: String,
     /// Default path of connections to external hosts: `kernel` (offloaded) or `sockets` (proxied through host sockets). A network
     /// can override the default.
-    #[serde(default)]
     pub gateway: String,
     /// Reason why the default path in `Gateway` was selected.
-    #[serde(default)]
     pub gateway_reason: String,
     pub workers: u32,
     #[serde(rename = "MTU")]
@@ -106,12 +99,10 @@ pub struct DataPlaneInfo {
     #[serde(rename = "VTEP")]
     pub vtep: String,
     /// Component that receives VXLAN packets from other hosts: `kernel` or `workers`. Empty if there are no tunnels.
-    #[serde(default)]
     pub tunnels: String,
     #[serde(rename = "VXLANPort")]
     pub vxlan_port: u16,
     /// Whether the daemon runs with `--require-encryption`.
-    #[serde(default)]
     pub requires_encryption: bool,
     /// Names of the offloads in use.
     pub offloads: Vec<String>,

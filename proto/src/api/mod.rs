@@ -169,7 +169,6 @@ pub struct Port {
     pub container: Name,
     pub container_id: ContainerId,
     /// Kind of container behind the port: `lab` (run by vswitch), `adopted`, `vm`, `docker`, `podman` or `cni`.
-    #[serde(default)]
     pub owner: String,
     pub endpoint_id: EndpointId,
     /// Interface name inside the container.
@@ -182,21 +181,17 @@ pub struct Port {
     pub up: bool,
     /// Whether the link has no carrier, either after `link down`, because the other end of a wire is missing, or because a
     /// virtual machine is not connected. This is not an error.
-    #[serde(default)]
     pub link_down: bool,
     /// Path that frames take to other containers on this host. `fast` means that the kernel forwards them. `slow`, followed by a
     /// reason, means that a worker does. `tap` means a TAP interface, which always uses a worker. So do the sockets of
     /// virtual machines, shown as `vhost-user` or `stream`.
-    #[serde(default)]
     pub path: String,
     /// Path of new TCP connections to and from external hosts, including connections to published ports: `kernel` (offloaded
     /// where possible) or `socket` (proxied through host sockets). It is `none` if no gateway connects the port to external
     /// hosts, as in an internal network, a wire or a LAN network.
-    #[serde(default)]
     pub gateway: String,
     /// Reason why none of the port's connections can be offloaded to the kernel. Empty if they can be offloaded, or if the port
     /// cannot have external connections.
-    #[serde(default)]
     pub gateway_reason: String,
     /// Rate limit, such as `100mbit` for both directions or `to 10mbit, from 1mbit` for different limits. Empty if there is no
     /// limit.
@@ -275,7 +270,6 @@ pub struct Stats {
     pub uptime_s: u64,
     pub workers: u32,
     /// I/O engine that reads and writes frames: `epoll` or `uring`.
-    #[serde(default)]
     pub engine: String,
     pub ports: u32,
     pub networks: u32,
@@ -292,9 +286,7 @@ pub struct Stats {
     pub fdb_aged: u64,
     #[serde(flatten)]
     pub traffic: TrafficStats,
-    #[serde(default)]
     pub tunnel: TunnelStats,
-    #[serde(default)]
     pub gateway: GatewayStats,
     /// Number of dropped frames for each drop reason. Every reason is listed.
     pub drops: BTreeMap<String, u64>,
@@ -322,7 +314,6 @@ pub struct Event {
     pub name: String,
     /// Additional details, such as `container` for a network's `connect` event or `exitCode` for a `die` event. A container's
     /// labels are included if they are short.
-    #[serde(default)]
     pub attributes: BTreeMap<String, String>,
 }
 

@@ -178,14 +178,10 @@ pub struct Network {
     #[serde(rename = "IPAM")]
     pub ipam: Ipam,
     pub internal: bool,
-    #[serde(default)]
     pub attachable: bool,
     /// Always false, because vswitch has no equivalent of Docker Swarm's ingress network.
-    #[serde(default)]
     pub ingress: bool,
-    #[serde(default)]
     pub config_from: ConfigFrom,
-    #[serde(default)]
     pub config_only: bool,
     /// Whether the network is a wire, a point-to-point network between two containers.
     #[serde(default, skip_serializing_if = "is_false")]

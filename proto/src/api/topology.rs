@@ -33,8 +33,7 @@ pub struct TopologyNetwork {
     /// The host interface that connects the network to a LAN.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<String>,
-    /// Whether the network's traffic between hosts is encrypted. Versions before 1.0 do not report it.
-    #[serde(default)]
+    /// Whether the network's traffic between hosts is encrypted.
     pub encrypted: bool,
 }
 
@@ -49,7 +48,6 @@ pub struct TopologyHost {
     /// Running containers.
     pub containers: Vec<TopologyContainer>,
     /// Number of containers omitted because of the response size limit.
-    #[serde(default)]
     pub unlisted: usize,
     /// Reason why the host could not be queried. If set, only the host's containers in overlay networks are listed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -61,7 +59,6 @@ pub struct TopologyHost {
 pub struct TopologyContainer {
     pub name: Name,
     /// Whether this entry represents the host itself, connected to networks like a container.
-    #[serde(default)]
     pub is_host: bool,
     /// Name of another container whose network namespace this container shares.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -54,10 +54,8 @@ pub struct EndpointSocket {
     /// Reason why the last connection failed. Empty if it did not fail, or if a later connection works.
     pub error: String,
     /// Number of connections that were closed because of invalid input since the daemon started.
-    #[serde(default)]
     pub violations: u64,
     /// Reason why the last of those connections was closed.
-    #[serde(default)]
     pub last_violation: String,
 }
 
