@@ -72,9 +72,6 @@ async fn add_qemu(
     let Settings { vm, options, hostname, .. } = &settings;
     let qemu = probe_qemu(&settings.qemu).await?;
     let devices = devices_of(client, request, vm.sockets(qemu).connect).await?;
-    // vswitchd replaces this at each start, unless it is an older version.
-    request.env.push(format!("{}={}", qemu::DEVICES_VARIABLE, serde_json::json!(devices)));
-
     vm.options(hostname, qemu, &vm::by_position(devices), options).1.iter().for_each(warn);
     if !vm.needs_seed(options) {
         warn(format_args!(
