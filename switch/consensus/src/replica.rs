@@ -175,12 +175,6 @@ impl Replica {
         }
     }
 
-    /// Compacts the log into a snapshot. A failure is logged, and the next proposal reopens the store.
-    pub fn compact(&mut self) {
-        self.group.compact_now();
-        self.run();
-    }
-
     fn outcome(&self, envelope: &Envelope) -> Option<Result<Applied, Rejected>> {
         StateMachine::outcome(self.state().as_ref(), &envelope.request_id)
     }
@@ -224,28 +218,5 @@ impl Replica {
             self.logged_failure = Some(message);
         }
         failure
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use vswitch_proto::command::Command;
-    use vswitch_proto::id::{NetworkId, RequestId};
-
-    use super::*;
-
-    #[test]
-    fn nothing_is_left_to_replay_after_a_compaction() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("log");
-        let mut replica = Replica::open(&path).unwrap();
-        let command = Command::NoteNetwork { network: NetworkId([7; 32]), name: "blue".parse().unwrap() };
-        replica.propose(&Envelope { request_id: RequestId([1; 16]), at_ms: 0, command }).unwrap();
-        assert_ne!(replica.group().since_snapshot().1, 0);
-        replica.compact();
-        assert_eq!(replica.group().since_snapshot().1, 0);
-        let state = Arc::clone(replica.state());
-        drop(replica);
-        assert_eq!(*Replica::open(&path).unwrap().state(), state);
     }
 }

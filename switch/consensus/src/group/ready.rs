@@ -198,13 +198,6 @@ impl<M: StateMachine> Group<M> {
         if self.state.is_snapshot_due(&self.settings.snapshot_policy) { self.compact() } else { Ok(()) }
     }
 
-    /// Compacts the log into a snapshot, regardless of the snapshot policy.
-    pub(crate) fn compact_now(&mut self) {
-        if let Err(failure) = self.compact() {
-            self.fail(failure);
-        }
-    }
-
     fn compact(&mut self) -> Result<(), Failure> {
         let policy = &self.settings.snapshot_policy;
         let Some(raft) = self.raft.as_mut() else { return Ok(()) };

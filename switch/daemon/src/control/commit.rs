@@ -141,12 +141,6 @@ async fn publish(control: &Control, core: &mut Core, old: &Snapshot, cause: Opti
     bring_host(control, &mut core.followed, new, &awaited, false).await
 }
 
-/// Replaces this node's log with a snapshot, so that its commands are never replayed.
-pub async fn compact(control: &Control) {
-    let mut core = control.core.lock().await;
-    block_in_place(|| core.store.replica.compact());
-}
-
 /// Proposes a command and waits until it has been applied to the host.
 ///
 /// # Errors

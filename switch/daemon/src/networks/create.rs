@@ -8,7 +8,7 @@ use vswitch_proto::id::NetworkId;
 use super::{configuration, kind, lan, overlay, pool, subnets};
 use crate::control::Control;
 use crate::control::change::{Change, Turn, in_turn};
-use crate::control::commit::{commit, compact, record};
+use crate::control::commit::{commit, record};
 use crate::control::order::Subject;
 use crate::host::drivers;
 use crate::host::drivers::ipam::Allocator;
@@ -222,10 +222,7 @@ fn has_taken_one_of(control: &Control, pools: &[PoolRequest]) -> bool {
 pub async fn move_bridge(control: &Control) -> Result<(), Error> {
     let state = control.state();
     let Some(bridge) = subnets::bridge_to_move(&control.daemon.config, &state) else { return Ok(()) };
-    put_builtin(control, bridge.id, bridge.name.as_str(), Driver::Bridge).await?;
-    // Compact the log, because an older version would reject this command during replay. It can still read the resulting state.
-    compact(control).await;
-    Ok(())
+    put_builtin(control, bridge.id, bridge.name.as_str(), Driver::Bridge).await
 }
 
 /// Creates one of the three default networks that exist on every node.

@@ -10,7 +10,7 @@ use vswitch_proto::id::{ContainerId, NetworkId};
 use vswitch_state::{Rejected, View};
 
 use crate::control::change::{Change, in_turn};
-use crate::control::commit::{commit, compact, record};
+use crate::control::commit::{commit, record};
 use crate::control::order::Subject;
 use crate::endpoints::link::{Link, Links, just_disconnected};
 use crate::shared::{error, random_request_id, rejected};
@@ -225,10 +225,6 @@ pub async fn run(change: Change<'_>, plan: Plan) -> Result<(), Error> {
             undos.push(undo);
         }
 
-        // After a downgrade, version 0.6.0 would reject these commands in the log, and the rules would return.
-        if steps.iter().any(|step| step.before.is_kept) {
-            compact(control).await;
-        }
         Ok(())
     })
     .await
