@@ -55,7 +55,7 @@ use nat::SetupFailure;
 use pairs::OpenPort;
 pub use pairs::Pairs;
 pub use path::{PortPath, SlowReason};
-pub use pin::{Earlier, file_beside};
+pub use pin::file_beside;
 pub use readings::PortReading;
 pub use rootless::RootlessFabric;
 pub use veth_ports::VethPorts;
@@ -231,6 +231,7 @@ impl Fabric {
                 namespace
             }
         };
+        // After a downgrade, 1.0.0-rc.1 could move or unmount a fabric without the mark.
         netlink::mark(&namespace)?;
 
         let namespace = Arc::new(namespace);

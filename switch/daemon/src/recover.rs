@@ -11,17 +11,16 @@
 //! A hung container does not block recovery. An unresponsive shim, or an interface that another process holds, is
 //! [retried](crate::shared::waits) while the daemon serves all other containers.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use vswitch_proto::api::Exit;
-use vswitch_proto::command::{ContainerKind, Driver, NetnsSource, Runtime, Start};
+use vswitch_proto::command::{ContainerKind, Driver, Runtime, Start};
 use vswitch_proto::id::ContainerId;
 
-use crate::config::Config;
 use crate::containers::lifecycle::{
     check_namespaces, clean_up, record_exit, remove_exited, restart_after_boot, start_command, watch,
 };
@@ -43,10 +42,9 @@ use crate::shared::published::Reserved;
 use crate::shared::waits::{Pauses, Wanted};
 use crate::shared::{blocking, overlay_subnets, random_request_id};
 use vswitch_runtime::{Found, Shim, files};
+use vswitch_state::Phase;
 use vswitch_state::known_overlays::attached_networks;
 use vswitch_state::plan::ends;
-use vswitch_state::{Phase, State};
-use vswitch_sys::netns::NetNs;
 use vswitch_sys::task;
 
 const BUILTIN: [(&str, Driver); 3] =
@@ -142,34 +140,6 @@ async fn release_inherited(control: Control) {
 
     control.daemon.blocking(ports::spare::adopt_inherited).await;
     blocking(handover::close_unclaimed).await;
-}
-
-/// Opens the network namespaces of all running containers. A namespace that cannot be opened yields `None`.
-pub async fn open_namespaces(config: &Config, state: &State) -> Vec<Option<NetNs>> {
-    let mut paths = Vec::<PathBuf>::new();
-    for container in state.containers().filter(|container| container.is_live()) {
-        let path = match &container.kind {
-            ContainerKind::Lab(_) => {
-                let dir = config.data_dir.join("containers").join(container.id.to_string());
-                match vswitch_runtime::reconnect(&dir).await {
-                    Found::Running(shim) => Some(shim.netns_path()),
-                    Found::Exited(_) | Found::Gone => None,
-                    Found::Unknown(_) => Some(PathBuf::new()),
-                }
-            }
-            ContainerKind::Adopted(spec) => Some(match &spec.source {
-                NetnsSource::Path(path) => path.into(),
-                NetnsSource::Pid { pid, .. } => format!("/proc/{pid}/ns/net").into(),
-            }),
-            ContainerKind::Owned(owner) => Some(owner.sandbox.clone().unwrap_or_default().into()),
-            ContainerKind::Vm(_) => None,
-        };
-        paths.extend(path);
-    }
-
-    let opening = blocking(move || paths.iter().map(|path| NetNs::open(path).ok()).collect());
-    // A timeout means that a file system hangs, so the namespaces are reported as unknown.
-    tokio::time::timeout(QUIET, opening).await.unwrap_or_else(|_| vec![None])
 }
 
 /// Publishes or releases ports, in case the daemon stopped after changing a container's networks but before updating its ports.

@@ -24,11 +24,11 @@ use crate::containers::lifecycle::restart_all;
 use crate::containers::stop_containers_without_scope;
 use crate::control::{Control, ControlEvent, host_addresses, leases};
 use crate::diagnostics::responder;
-use crate::fabric::{self, Fabric, RootlessFabric, VethPorts};
+use crate::fabric::{Fabric, RootlessFabric, VethPorts};
 use crate::host::{encryption, host_link, lost_connections, name_servers, nat_policy, successor};
 use crate::networks::overlaps;
 use crate::orchestrators::docker::{self, Docker};
-use crate::recover::{open_namespaces, recover};
+use crate::recover::recover;
 use crate::shared::{Daemon, disk, waits};
 use crate::socket::{self, remove_socket};
 use crate::{cluster, events, http, journal};
@@ -39,7 +39,6 @@ use vswitch_datapath::forward::{ForwardConfig, StormLimit};
 use vswitch_dataplane::worker::{Dataplane, DataplaneConfig, EngineKind};
 use vswitch_fastpath::nat::Nat;
 use vswitch_gateway::{Divert, HostLink};
-use vswitch_state::State;
 use vswitch_state::allocator;
 use vswitch_sys::vitals::Vitals;
 use vswitch_sys::{limits, schedule, task};
@@ -181,7 +180,6 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
     let (vitals, mut failures) = vitals();
 
     let fdb = Arc::new(Fdb::new(fdb_config(&config)));
-    take_over_fabric(&config, replica.state()).await;
     let fabric = open_fabric(&config)?;
     let rootless = open_rootless_fabric(&config)?;
     let (divert, nat) = fabric.as_ref().ok().map(|fabric| (fabric.divert(), fabric.nat())).unzip();
@@ -268,16 +266,6 @@ fn fdb_config(config: &Config) -> FdbConfig {
         age: Duration::from_secs(config.fdb_ageing_s.into()),
         capacity: config.fdb_capacity as usize,
         ..FdbConfig::default()
-    }
-}
-
-/// Takes over the fast path namespace that an older vswitchd created for this data directory, by moving its bind mount to the
-/// current file name.
-async fn take_over_fabric(config: &Config, state: &State) {
-    let Some(earlier) = fabric::Earlier::find(&config.data_dir) else { return };
-    let containers = open_namespaces(config, state).await;
-    if let Err(error) = earlier.settle(&containers) {
-        tracing::warn!(%error, "cannot take over the fast path that an earlier version of vswitchd created");
     }
 }
 

@@ -8,7 +8,7 @@ use netlink_packet_route::nsid::{NsIdAttribute, NsIdMessage};
 use rtnetlink::{Handle, LinkMessageBuilder, LinkUnspec, LinkVeth};
 
 use super::{
-    ALIAS, Link, LinkConfig, NetlinkError, ask, ask_link, find, ipv6, link, link_at, link_of, links, request,
+    ALIAS, Link, LinkConfig, NetlinkError, ask, ask_link, find, ipv6, link, link_at, link_of, request,
     unless_gone, visit,
 };
 use vswitch_sys::ethtool;
@@ -120,13 +120,6 @@ pub fn peer_of(ns: &NetNs, link: &Link) -> Result<Option<Link>, NetlinkError> {
     })
 }
 
-/// Whether any veth pair connects `ns` and `far`.
-pub fn is_joined(ns: &NetNs, far: &NetNs) -> Result<bool, NetlinkError> {
-    let number = number_of(ns, far)?;
-    let leads_there = |link: Link| link.peer.is_some() && link.peer_namespace == number;
-    Ok(number.is_some() && links(ns)?.into_iter().any(leads_there))
-}
-
 /// Returns the ID (nsid) that `ns` uses for the namespace `far`, if one is assigned (RTM_GETNSID, rtnetlink(7)).
 fn number_of(ns: &NetNs, far: &NetNs) -> Result<Option<i32>, NetlinkError> {
     visit(ns, async |handle| {
@@ -222,11 +215,6 @@ pub fn mark(ns: &NetNs) -> Result<(), NetlinkError> {
             .await
             .map_err(request(|| "marking a network namespace as created by vswitch".into()))
     })
-}
-
-/// Whether a namespace was [marked](mark).
-pub fn is_marked(ns: &NetNs) -> Result<bool, NetlinkError> {
-    Ok(link(ns, LOOPBACK)?.is_some_and(|link| link.is_ours))
 }
 
 /// Disables IPv6 in a namespace that has no interfaces yet.

@@ -358,7 +358,7 @@ fn an_interface_stays_what_it_is_until_its_container_starts_again() {
 }
 
 #[test]
-fn data_directories_with_similar_names_share_nothing_also_after_an_upgrade() {
+fn data_directories_with_similar_names_share_nothing() {
     let host = Host::new();
     let socket = |name: &str| format!("unix:///run/{name}.sock");
     let start = |name: &str, dir: &str| {
@@ -392,12 +392,6 @@ fn data_directories_with_similar_names_share_nothing_also_after_an_upgrade() {
     ["a", "b"].iter().for_each(|container| run("one", container));
     let before = index("one");
     kill(one);
-    // Simulate the old naming scheme, in which both data directories mapped to the same namespace name.
-    let old = "/run/vswitchd-tmp-a-b.netns";
-    host.sh(&format!(
-        "new='/run/vswitchd-tmp-a%2db.netns'; touch {old}; mount --bind $new {old}; umount $new; rm $new; \
-         nsenter --net={old} ip link set lo alias ''"
-    ));
     let two = start("two", "/tmp/a/b");
     ["a", "b"].iter().for_each(|container| run("two", container));
     let one = start("one", "/tmp/a-b");

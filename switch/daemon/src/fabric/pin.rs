@@ -1,8 +1,5 @@
 //! Manages the files in /run on which fast path namespaces (*fabrics*) are bind-mounted. There is one file per data directory. A
 //! mount inside the data directory would prevent the directory's removal.
-//!
-//! Older versions mapped several directories, such as `/srv/a-b` and `/srv/a/b`, to the same file name, and did not mark their
-//! fabrics. A fabric left by such a version belongs to the data directory whose containers have interfaces in it.
 
 use std::ffi::OsString;
 use std::fs;
@@ -11,7 +8,6 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use vswitch_netlink as netlink;
 use vswitch_sys::netns::NetNs;
 
 const DIRECTORY: &str = "/run";
@@ -59,78 +55,6 @@ pub fn file_beside(data_dir: &Path, extension: &str) -> PathBuf {
     path(data_dir).with_extension(extension)
 }
 
-/// Returns the file on which older versions mounted a data directory's fast path namespace. Directories whose paths differ only
-/// in dashes and slashes had the same file.
-fn shared(data_dir: &Path) -> PathBuf {
-    let data_dir = data_dir.canonicalize().unwrap_or_else(|_| data_dir.into());
-    let name = data_dir.to_string_lossy().replace('/', "-");
-    Path::new(DIRECTORY).join(format!("vswitchd{name}.netns"))
-}
-
-/// Returns the temporary mount point for a fast path namespace that an older vswitchd created for another data directory. The
-/// namespace stays mounted there until that directory's daemon takes it over.
-fn aside(shared: &Path) -> PathBuf {
-    shared.with_extension("netns.earlier")
-}
-
-/// Fast path namespaces that older versions left behind and that may belong to this data directory.
-pub struct Earlier {
-    own: PathBuf,
-    found: Vec<(PathBuf, NetNs)>,
-}
-
-impl Earlier {
-    /// Looks for fast path namespaces that older versions left behind. Returns `None` if there are none, or if the data directory
-    /// already has a namespace of this version.
-    pub fn find(data_dir: &Path) -> Option<Earlier> {
-        let own = path(data_dir);
-        let shared = shared(data_dir);
-        if NetNs::open(&own).is_ok_and(|fabric| netlink::is_marked(&fabric).unwrap_or(true)) {
-            return None;
-        }
-        let files = [aside(&shared), shared];
-        let found = files.into_iter().filter_map(|file| NetNs::open(&file).ok().map(|fabric| (file, fabric)));
-        let found: Vec<_> = found.filter(|(_, fabric)| !netlink::is_marked(fabric).unwrap_or(true)).collect();
-        (!found.is_empty()).then_some(Earlier { own, found })
-    }
-
-    /// Finds the fast path namespace that this daemon's containers are connected to, and mounts it on this data directory's file
-    /// in /run. If another daemon's namespace is mounted on that file, it is moved to a temporary mount point. `containers` holds
-    /// the containers' network namespaces, with `None` for each one that cannot be opened.
-    pub fn settle(self, containers: &[Option<NetNs>]) -> io::Result<()> {
-        let is_joined = |fabric: &NetNs| {
-            let mut known = containers.iter().flatten();
-            known.any(|container| netlink::is_joined(container, fabric).unwrap_or(true))
-        };
-        let is_certain = containers.iter().all(Option::is_some);
-        let ours = self.found.iter().position(|(_, fabric)| is_joined(fabric));
-
-        let mut moved = Vec::new();
-        for (at, (file, fabric)) in self.found.iter().enumerate() {
-            let is_own_file = *file == self.own;
-            let is_ours = ours.map_or(is_own_file && !is_certain, |ours| ours == at);
-            if is_ours == is_own_file {
-                continue;
-            }
-
-            let has_interfaces =
-                || netlink::links(fabric).map_or(true, |all| all.iter().any(|link| link.peer.is_some()));
-            if is_ours {
-                moved.push((self.own.clone(), fabric));
-            } else if has_interfaces() {
-                moved.push((aside(file), fabric));
-            }
-            NetNs::unpin(file)?;
-        }
-
-        for (file, fabric) in moved {
-            tracing::info!(file = %file.display(), "moving the fast path's network namespace from its legacy location");
-            fabric.pin(&file)?;
-        }
-        Ok(())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
@@ -155,7 +79,6 @@ mod tests {
             [("/var/lib/vswitch", "vswitchd-var-lib-vswitch"), ("/srv/ü", "vswitchd-srv-ü")]
         {
             assert_eq!(path(Path::new(directory)), Path::new(DIRECTORY).join(format!("{name}.netns")));
-            assert_eq!(shared(Path::new(directory)), path(Path::new(directory)));
         }
     }
 }
