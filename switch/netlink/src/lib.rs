@@ -85,7 +85,7 @@ pub use renumber::{replace_addresses, yield_subnets};
 pub use resolved_route::{ResolvedRoute, RouteMtu, resolve_route, route_mtu};
 pub use route_limits::limit_routes;
 pub use veth::{
-    HostEnd, add_nat_link, add_veth, delete_links, disable_ipv6, leads_to, mark, peer_of, rename_link,
+    HostEnd, add_nat_link, add_veth, delete_links, disable_ipv6, leads_to, mark, rename_link,
     set_checksum_offload, set_mtu, set_up,
 };
 pub use vxlan::add_vxlan;

@@ -8,8 +8,7 @@ use netlink_packet_route::nsid::{NsIdAttribute, NsIdMessage};
 use rtnetlink::{Handle, LinkMessageBuilder, LinkUnspec, LinkVeth};
 
 use super::{
-    ALIAS, Link, LinkConfig, NetlinkError, ask, ask_link, find, ipv6, link, link_at, link_of, request,
-    unless_gone, visit,
+    ALIAS, Link, LinkConfig, NetlinkError, ask, find, ipv6, link, link_at, request, unless_gone, visit,
 };
 use vswitch_sys::ethtool;
 use vswitch_sys::netns::NetNs;
@@ -108,16 +107,6 @@ pub fn leads_to(ns: &NetNs, link: &Link, far: &NetNs) -> Result<bool, NetlinkErr
         (Some(_), None) => Ok(ns == far),
         (None, _) => Ok(false),
     }
-}
-
-/// Looks up the veth peer of an interface in `ns`, whichever other namespace it is in. Returns `None` if there is no such peer.
-pub fn peer_of(ns: &NetNs, link: &Link) -> Result<Option<Link>, NetlinkError> {
-    let Some((index, namespace)) = link.peer.zip(link.peer_namespace) else { return Ok(None) };
-    visit(ns, async |handle| {
-        let query = LinkUnspec::new_with_ifindex(index).append_attribute(LinkAttribute::IfNetNsId(namespace));
-        let found = ask_link(&handle, query).await;
-        Ok(found.map_err(request(|| format!("looking up the peer of {}", link.name)))?.map(link_of))
-    })
 }
 
 /// Returns the ID (nsid) that `ns` uses for the namespace `far`, if one is assigned (RTM_GETNSID, rtnetlink(7)).

@@ -256,26 +256,8 @@ impl Pairs {
         netlink::sign(&self.namespace, &host_end_name(port), &endpoint.short())
     }
 
-    /// Signs the pairs that lack a [signature](Pairs::sign), such as those of version 0.3.0. `endpoint_of` gets a port and the
-    /// container's end of its pair, and returns the short ID of the endpoint that the pair was created for.
-    pub fn sign_old_pairs(
-        &self,
-        endpoint_of: impl Fn(PortId, &Link) -> Option<String>,
-    ) -> Result<(), NetlinkError> {
-        let mut result = Ok(());
-        for end in netlink::links(&self.namespace)?.iter().filter(|end| end.owner.is_empty()) {
-            let Some(port) = port_of(&end.name).filter(|port| port.lan().is_none()) else { continue };
-            let signed = netlink::peer_of(&self.namespace, end).and_then(|peer| {
-                let endpoint = peer.and_then(|peer| endpoint_of(port, &peer));
-                endpoint.map_or(Ok(()), |endpoint| netlink::sign(&self.namespace, &end.name, &endpoint))
-            });
-            result = result.and(signed);
-        }
-        result
-    }
-
-    /// Returns whether a port has a pair of another endpoint. A pair without a [signature](Pairs::sign) is foreign if it leads to
-    /// none of these namespaces.
+    /// Returns whether a port has a pair of another endpoint. A crash can leave a pair without a [signature](Pairs::sign). Such a
+    /// pair is foreign if it leads to none of these namespaces.
     pub fn is_foreign(
         &self,
         port: PortId,

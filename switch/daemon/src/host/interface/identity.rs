@@ -3,8 +3,8 @@
 //! A name or a MAC address proves nothing, because users change both, and several containers can share a network namespace. A
 //! veth interface is identified by its peer in the fabric. A TAP is identified by the [`Mark`] in its alias.
 //!
-//! Another store may use the same port numbers, so the peer's alias names the endpoint. If a peer has no alias, the mark in the
-//! container decides. Without a mark either, the interface must be in the endpoint's own namespace.
+//! Another store may use the same port numbers, so the peer's alias names the endpoint. If a peer has no alias, the interface
+//! must be in the endpoint's own namespace.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -86,11 +86,6 @@ impl fmt::Display for Mark {
 /// Returns the signature of the daemon that created an interface, or an empty string if the alias has none.
 pub fn creator(link: &Link) -> &str {
     link.owner.split(' ').next().unwrap_or_default()
-}
-
-/// Returns the short ID of the endpoint in an interface's mark, if the mark was written for this switch port.
-pub fn marked_endpoint(port: PortId, link: &Link) -> Option<String> {
-    Mark::of(link).filter(|mark| mark.port == port).map(|mark| mark.endpoint)
 }
 
 /// Returns whether an interface was completely configured for this switch port. A crash may have interrupted that.

@@ -60,12 +60,6 @@ pub async fn remove_from_host(daemon: &Arc<Daemon>, state: &State) {
 
     daemon
         .blocking(move |daemon| {
-            if let Some(Err(error)) =
-                daemon.pairs().map(|pairs| pairs.sign_old_pairs(identity::marked_endpoint))
-            {
-                tracing::warn!(%error, "cannot identify an interface that an earlier vswitchd created");
-            }
-
             Passthrough::of(&daemon.config).return_unused(|endpoint| in_use.contains(endpoint));
             let is_known = |link: &Link| owned.contains(&link.name) || is_of_host(link);
             docker::remove_unknown(daemon, is_known);
