@@ -64,7 +64,7 @@ pub(super) struct Status {
     pub(super) shim_pid: i32,
     /// Start time of the shim, in clock ticks since boot, or 0 if it could not be read.
     pub(super) shim_start_ticks: u64,
-    /// Version of the request protocol that the shim supports, such as [`SIZES`].
+    /// Version of the request protocol that the shim supports; see [`VERSION`].
     pub(super) protocol: u32,
     pub(super) init_pid: i32,
     /// Start time of the init process, in clock ticks since boot.
@@ -78,8 +78,8 @@ pub(super) struct Status {
     pub(super) stopped_by_host: bool,
 }
 
-/// First [`Status::protocol`] version that supports `exec_in` and requests larger than 64 KiB.
-pub(super) const SIZES: u32 = 2;
+/// The [`Status::protocol`] of this shim. Raise it with a new request, because running containers keep their shims in an upgrade.
+pub(super) const VERSION: u32 = 2;
 
 /// Startup report that the shim writes to its standard output for the process that launched it.
 #[derive(Debug, Serialize, Deserialize)]

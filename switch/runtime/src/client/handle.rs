@@ -9,13 +9,12 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::net::UnixStream;
 use tokio::sync::OnceCell;
-use vswitch_proto::api::stream::PAYLOAD_BYTES_MAX;
 use vswitch_proto::api::{Exec, Exit};
 
-use super::rpc::{ANSWER_MAX, ShimError, answer, call, encoded, request, within};
+use super::rpc::{ANSWER_MAX, ShimError, answer, call, request, within};
 use crate::files;
 use crate::launch::NetworkOwner;
-use crate::protocol::{Answer, KILLED, Request, SIZES, Status};
+use crate::protocol::{Answer, KILLED, Request, Status};
 use vswitch_sys::liveness::{Liveness, ProcessHandle, liveness};
 use vswitch_sys::process::send_signal;
 
@@ -198,17 +197,11 @@ impl Shim {
         exec: &Exec,
         size: Option<(u16, u16)>,
     ) -> Result<(UnixStream, Option<u64>), ShimError> {
-        let is_new = self.0.status.protocol >= SIZES;
         let exec = exec.clone();
         let request = match size {
-            Some((rows, columns)) if is_new => Request::ExecIn { exec, rows, columns },
-            _ => Request::Exec(exec),
+            Some((rows, columns)) => Request::ExecIn { exec, rows, columns },
+            None => Request::Exec(exec),
         };
-        if !is_new && encoded(&request).len() > PAYLOAD_BYTES_MAX {
-            let line = "the command and its environment exceed 64 KiB, which is the limit for a container started by an \
-                        older vswitchd: restart the container";
-            return Err(ShimError::Refused { line: line.into() });
-        }
         self.stream(&request).await
     }
 

@@ -81,13 +81,9 @@ pub(super) async fn within<T>(
     answered.unwrap_or(Err(ShimError::Unanswered(shim_pid)))
 }
 
-pub(super) fn encoded(request: &Request) -> Vec<u8> {
-    serde_json::to_vec(request).expect("a request is plain data")
-}
-
 pub(super) async fn request(dir: &Path, request: &Request) -> Result<UnixStream, ShimError> {
     let mut stream = connect(dir).await?;
-    let json = encoded(request);
+    let json = serde_json::to_vec(request).expect("a request is plain data");
     if json.len() > REQUEST_BYTES_MAX {
         return Err(ShimError::Refused { line: "the command and its environment exceed 2 MiB".into() });
     }

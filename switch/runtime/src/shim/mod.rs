@@ -56,7 +56,7 @@ use crate::container::{init, namespaces, privileges};
 use crate::files;
 use crate::launch::Launch;
 use crate::log::{self, Stream};
-use crate::protocol::{NO_ROOT, Note, Report, SIZES, Status};
+use crate::protocol::{NO_ROOT, Note, Report, Status, VERSION};
 use event_loop::EventLoop;
 use supervisor::Supervisor;
 use task::{Forked, Task};
@@ -322,7 +322,7 @@ fn status_of(task: &Task, launch: &Launch) -> Result<Status, SetupError> {
     let status = Status {
         shim_pid,
         shim_start_ticks: process::start_ticks(shim_pid).unwrap_or(0),
-        protocol: SIZES,
+        protocol: VERSION,
         init_pid,
         init_start_ticks: process::start_ticks(init_pid).ok_or(SetupError::InitEnded)?,
         boot_id: boot_id().ok(),
