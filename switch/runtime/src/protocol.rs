@@ -69,7 +69,7 @@ pub(super) struct Status {
     pub(super) init_pid: i32,
     /// Start time of the init process, in clock ticks since boot.
     pub(super) init_start_ticks: u64,
-    /// Boot ID of the host when this status was recorded. Older shims do not set it.
+    /// Boot ID of the host when this status was recorded. Files of version 0.1.0 lack it.
     #[serde(default)]
     pub(super) boot_id: Option<u128>,
     pub(super) started: bool,

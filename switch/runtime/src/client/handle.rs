@@ -130,7 +130,7 @@ impl Shim {
             // A shim of version 0.3.0 or earlier may have an AppArmor label from which its container accepts no signals.
             // The socket of any shim may have been deleted.
             Err(refused @ (ShimError::Refused { .. } | ShimError::NotRunning))
-                if signal > 0 && self.0.status.init_liveness(&self.0.dir) == Liveness::Alive =>
+                if signal > 0 && self.0.status.init_liveness() == Liveness::Alive =>
             {
                 send_signal(Pid::from_raw(self.0.status.init_pid), signal).map_err(|_| refused)
             }
@@ -256,7 +256,7 @@ fn unexpected(answer: Answer) -> ShimError {
 /// Fails if it cannot determine whether the init process is still running.
 pub(super) fn end_orphan(dir: &Path) -> io::Result<()> {
     let Some(status) = files::read_status(dir)? else { return Ok(()) };
-    match status.init_liveness(dir) {
+    match status.init_liveness() {
         Liveness::Alive => {
             // `kill` fails only if the process has already exited.
             let _ = kill(Pid::from_raw(status.init_pid), Signal::SIGKILL);

@@ -50,7 +50,7 @@ fn find(dir: &Path, status: Status) -> io::Result<Option<Found>> {
     if let Some(exit) = files::read_exit(dir)? {
         return Ok(Some(Found::Exited(exit)));
     }
-    let process = status.open_shim(dir)?.filter(|process| process.liveness() != Liveness::Dead);
+    let process = status.open_shim()?;
     Ok(process.map(|process| Found::Running(Shim::with(dir, status, Some(process)))))
 }
 
@@ -65,7 +65,7 @@ async fn find_by_request(dir: &Path) -> Found {
         Ok(_) => unknown(&ShimError::Protocol),
         Err(error) => match files::read_status(dir) {
             // Trust shim.json as long as the container's init process is running.
-            Ok(Some(status)) if status.init_liveness(dir) == Liveness::Alive => {
+            Ok(Some(status)) if status.init_liveness() == Liveness::Alive => {
                 Found::Running(Shim::new(dir, status))
             }
             _ => unknown(&error),
@@ -99,6 +99,6 @@ pub fn was_stopped_at_shutdown(dir: &Path) -> bool {
 pub fn running_shims(containers: &Path) -> impl Iterator<Item = i32> + use<> {
     std::fs::read_dir(containers).into_iter().flatten().flatten().filter_map(|entry| {
         let status = files::read_status(&entry.path()).ok()??;
-        (status.shim_liveness(&entry.path()) == Liveness::Alive).then_some(status.shim_pid)
+        (status.shim_liveness() == Liveness::Alive).then_some(status.shim_pid)
     })
 }

@@ -260,26 +260,31 @@ async fn a_process_with_the_pids_of_a_container_after_a_reboot_is_left_alone() {
     kill(Pid::from_raw(lab.shim_pid().unwrap()), Signal::SIGKILL).unwrap();
     assert_eq!(shim.wait().await.exit_code, 137);
     let mut bystander = Command::new("sleep").arg("1000").spawn().unwrap();
-    // Older shims did not record a boot ID.
-    for boot_id in [7.into(), serde_json::Value::Null] {
-        reuse_pids(&lab, bystander.id() as i32, boot_id);
-        assert!(matches!(reconnect(lab.dir()).await, Found::Gone));
-        assert_eq!(running_shims(lab.dir().parent().unwrap()).next(), None);
-        assert!(bystander.try_wait().unwrap().is_none(), "it was ended");
-    }
+    reuse_pids(&lab, bystander.id() as i32, 7.into());
+    assert!(matches!(reconnect(lab.dir()).await, Found::Gone));
+    assert_eq!(running_shims(lab.dir().parent().unwrap()).next(), None);
+    assert!(bystander.try_wait().unwrap().is_none(), "it was ended");
     bystander.kill().unwrap();
     bystander.wait().unwrap();
 }
 
 #[tokio::test]
-async fn a_container_of_an_older_shim_is_found_again() {
+async fn a_shim_without_a_boot_id_is_left_alone_until_it_is_killed() {
     let (lab, shim) = started(sh("sleep 1000")).await;
     let path = lab.dir().join("shim.json");
     let mut status: serde_json::Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
     assert!(status.as_object_mut().unwrap().remove("boot_id").is_some());
     fs::write(&path, status.to_string()).unwrap();
+
+    let pid = lab.shim_pid().unwrap();
+    let found = reconnect(lab.dir()).await;
     assert!(
-        matches!(reconnect(lab.dir()).await, Found::Running(again) if again.init_pid() == shim.init_pid())
+        matches!(&found, Found::Unknown(reason) if reason.contains(&format!("'kill {pid}'"))),
+        "{found:?}"
     );
-    assert_eq!(running_shims(lab.dir().parent().unwrap()).next(), lab.shim_pid());
+    assert_eq!(exec(&shim, &["true"]).await.0, 0);
+
+    kill(Pid::from_raw(pid), Signal::SIGKILL).unwrap();
+    shim.wait().await;
+    assert!(matches!(reconnect(lab.dir()).await, Found::Gone));
 }
