@@ -75,7 +75,7 @@ fn a_partition_is_one_way_and_keeps_the_delay_beneath_it(ports: &str) {
     assert_eq!(
         lab.http("GET", "/v1/impairments", "").parsed::<Vec<Impaired>>(),
         [],
-        "older clients see no rules"
+        "rules are listed only on request"
     );
 
     lab.ok(&words("impair rm a:eth0 --to b"));

@@ -226,7 +226,7 @@ fn senders_share_an_inbound_impairment(ports: &str) {
     assert_eq!(
         pair.lab.http("GET", "/v1/impairments", "").parsed::<Vec<Impaired>>(),
         [],
-        "for older clients"
+        "inbound impairments are listed only on request"
     );
     assert!(shown.inbound && shown.stats.released >= 40, "{shown:?}");
 

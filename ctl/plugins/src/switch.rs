@@ -203,8 +203,7 @@ impl Switch {
     /// Checks that an existing network has the requested settings. It may have been created with different ones.
     pub fn compare(&self, asked: &NetworkCreate) -> Result<(), Error> {
         let call = Call::post(&["networks", asked.name.as_str(), "compare"]).body(asked);
-        // Ignore "not found". Either the daemon is too old to have this API route, or the network was removed, which the next
-        // request will report.
+        // Ignore "not found". The network was removed, which the next request will report.
         optional(self.client.perform(call)).map(drop)
     }
 

@@ -97,7 +97,7 @@ pub struct Impairment {
     pub queue_bytes: u32,
 }
 
-/// Keeps an unused field out of JSON, because older versions refuse unknown fields.
+/// Keeps an unused field out of JSON, so that a request names only the settings that it uses.
 fn is_unused<T: Default + PartialEq>(field: &T) -> bool {
     *field == T::default()
 }

@@ -140,8 +140,7 @@ pub const FAR_END: PortId = PortId::FAR_END;
 /// still offloaded, but frames from other containers take the slow path.
 pub const ONLY_ANSWERS: u16 = u16::MAX;
 
-/// Value of `host_guard` for the host's own switch port; see [`FastPath::set_open_host_ports`]. The programs of version 0.5.0 and
-/// earlier still run during an upgrade, and this value makes them leave all frames for the host to the workers.
+/// Value of `host_guard` for the host's own switch port; see [`FastPath::set_open_host_ports`].
 pub const HOST_GUARD: u16 = 256;
 
 /// Identifies an endpoint on another host within its network.

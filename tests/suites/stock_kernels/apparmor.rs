@@ -58,7 +58,7 @@ pub fn confined_programs_stop_without_root() {
     confined_programs_stop(host);
 }
 
-/// The daemon keeps a profile with another name, so its shims have a label, as those of version 0.3.0 do.
+/// The daemon keeps a profile with another name, so its shims have a label.
 pub fn forbidden_signals_are_reported() {
     attach("vswitchd", "/nowhere");
     attach("custom", "/mnt");

@@ -48,7 +48,7 @@ fn containers_stop_cleanly_at_poweroff_and_return_after_the_boot() {
     machine.write("/srv/server", SERVER);
     machine.sh(&run_server("plain", "TERM", ""));
     machine.sh(&run_server("again", "USR1", "--restart always"));
-    // Simulate a container from an older version, which left its containers in the daemon's unit.
+    // Simulate a container that got no scope, and so stays in the daemon's unit.
     machine.sh(&run_server("unscoped", "HUP", ""));
     machine.sh("scope=$(systemctl whoami $(vswitchctl inspect --format '{{.State.Pid}}' unscoped))
                 cd /sys/fs/cgroup/system.slice

@@ -117,7 +117,7 @@ impl Removals<'_> {
         let limits = match self.client.fetch::<LimitsInfo>(Call::get(&["info", "limits"])).await {
             Ok(limits) => limits,
             Err(failure) if failure.code() == UNREACHABLE => return Err(failure),
-            // Versions up to 0.6.0 lack this route.
+            // The removals may still succeed, one at a time.
             Err(_) => return Ok(1),
         };
         let affordable = limits.descriptors_max.saturating_sub(limits.descriptors) / DESCRIPTORS_PER_REMOVAL;

@@ -26,7 +26,7 @@ use crate::terminal;
 
 /// Exit code when the command is not found.
 const NO_PROGRAM: u8 = 127;
-/// Maximum time to wait for a detached command to start. Shims from older versions do not signal the start.
+/// Maximum time to wait for a detached command to start. A hung shim never signals the start.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum pause between polls while waiting for an exited container to be removed, in milliseconds. The first pauses are shorter,
 /// because the removal usually takes only a few milliseconds.

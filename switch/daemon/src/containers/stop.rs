@@ -161,7 +161,7 @@ async fn kill_process(shim: &Shim) -> Result<(), Error> {
     }
 }
 
-/// If the host is shutting down, stops the containers that have no systemd scope, such as those that an older version started.
+/// If the host is shutting down, stops the containers that have no systemd scope, because none could be created for them.
 /// systemd has stopped all others before it stops the daemon.
 pub async fn stop_containers_without_scope(config: &Config) {
     if !systemd::is_shutting_down(config).await {

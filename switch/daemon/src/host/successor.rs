@@ -16,7 +16,7 @@ use crate::shared::Daemon;
 /// Whether the unit has asked for the descriptors.
 static IS_REQUESTED: AtomicBool = AtomicBool::new(false);
 
-/// Starts to wait for SIGWINCH, which the unit's `ExecStop=` command sends just before SIGTERM. Older versions ignore that signal.
+/// Starts to wait for SIGWINCH, which the unit's `ExecStop=` command sends just before SIGTERM.
 ///
 /// It shows that this process is the main process of a unit with a store, and that systemd can run commands with the unit's current
 /// settings. Without that, nothing might ever empty the store.

@@ -18,10 +18,10 @@ use crate::read::impairments::impairments;
 
 #[derive(Deserialize)]
 struct Listing {
-    /// Older clients would take an inbound impairment for an outbound one.
+    /// Whether to list inbound impairments too. A client that does not expect them would take them for outbound ones.
     #[serde(default)]
     inbound: bool,
-    /// They would also take a rule for the impairment of the whole interface.
+    /// Whether to list rules too. A client that does not expect them would take one for the impairment of the whole interface.
     #[serde(default)]
     rules: bool,
 }

@@ -22,8 +22,7 @@ use vswitch_sys::{lock, process, tun};
 
 use crate::chains::{self, TABLE, ingress_chain};
 
-/// The VNI, source port and destination port of the replies that must go to a worker. The name `diverted` is not available, because
-/// a fabric of version 0.5.0 has a set of another type with that name.
+/// The VNI, source port and destination port of the replies that must go to a worker.
 pub(super) const SET: Set = Set { name: "diverted_ports", key_bytes: 8, values: Values::Expirations };
 
 const CHAIN: &str = "control";

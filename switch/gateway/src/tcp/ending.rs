@@ -26,8 +26,8 @@ const DRAINING_PORT: PortId = PortId(SPARE_PORT.0 - 1);
 
 /// Makes the socket of a new connection send a reset when it is closed.
 ///
-/// Never call this for a listening socket. It may outlive the daemon, and an older version would not clear the option on the
-/// sockets that inherit it.
+/// Never call this for a listening socket. It may outlive the daemon, and every connection that it accepts would inherit the
+/// option.
 pub(super) fn begin_stream(socket: &TcpStream) {
     // Setting this option cannot fail on a socket.
     let _ = tcp::reset_on_close(socket);

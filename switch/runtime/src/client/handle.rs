@@ -127,8 +127,7 @@ impl Shim {
                 kill(Pid::from_raw(pid), Signal::SIGKILL)
                     .map_err(|errno| ShimError::Unreachable(errno.into()))
             }
-            // A shim of version 0.3.0 or earlier may have an AppArmor label from which its container accepts no signals.
-            // The socket of any shim may have been deleted.
+            // The shim may have an AppArmor label from which its container accepts no signals, or its socket may have been deleted.
             Err(refused @ (ShimError::Refused { .. } | ShimError::NotRunning))
                 if signal > 0 && self.0.status.init_liveness() == Liveness::Alive =>
             {

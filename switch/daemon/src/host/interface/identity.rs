@@ -52,7 +52,7 @@ impl Mark {
         Mark { signature: signature(&daemon.config), endpoint: endpoint.short(), port, applied: None }
     }
 
-    /// Reads the mark of an interface. Returns `None` if the user replaced the alias, or if version 0.2.0 created the interface.
+    /// Reads the mark of an interface. Returns `None` if the user replaced the alias.
     pub fn of(link: &Link) -> Option<Mark> {
         let words: Vec<&str> = link.owner.split(' ').collect();
         let [signature, "endpoint", endpoint, "port", port, ref settings @ ..] = words[..] else {

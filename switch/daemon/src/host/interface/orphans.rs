@@ -47,7 +47,7 @@ pub async fn remove_from_host(daemon: &Arc<Daemon>, state: &State) {
     let of_host = of_host.filter_map(|endpoint| endpoint.interface.as_ref());
     let of_host: Vec<(String, MacAddr)> =
         of_host.map(|interface| (interface.name(), interface.mac)).collect();
-    // An interface that version 0.2.0 created can be recognized only by its name or its MAC address.
+    // An interface whose alias was replaced can be recognized only by its name or its MAC address.
     let is_of_host =
         move |link: &Link| of_host.iter().any(|(name, mac)| *name == link.name || Some(*mac) == link.mac);
 
