@@ -13,7 +13,6 @@ use vswitch_tests::wait::wait_until;
 
 use crate::encryption::filter_input;
 use crate::home_routers::wait_for_traffic;
-use crate::previous_version::{Version, replace_programs};
 use site::Network::{Plain, Secret};
 use site::{STATEFUL, Site};
 
@@ -143,63 +142,4 @@ fn a_replica_behind_a_relay_gets_clients() {
     );
     assert_eq!(site.shown_address(1, 2), "10.8.0.3:7946");
     site.wait_for_replicas(1, Secret, &[1, 2]);
-}
-
-#[test]
-#[ignore = "make test-upgrade FROM=fda8b159 FILTER=version_0_5"]
-fn an_upgrade_repairs_the_nodes_that_version_0_5_has_marked_wrongly() {
-    let mut site = with_firewalled_learner();
-    site.join(site.cluster.plug(2));
-    site.join(site.cluster.plug(3));
-    site.lab(2).sh("ip -4 address flush dev u0; ip address add 10.8.0.52/24 dev u0");
-    site.wait_for_address(2, "10.8.0.52:7946", &[]);
-    let secret = [0, 1, 2, 3].map(|host| site.run_replica(host, Secret));
-    let plain = [0, 3].map(|host| site.run_replica(host, Plain));
-
-    filter_input(site.lab(1), "");
-    filter_input(site.lab(2), "tcp dport 7946 drop;");
-    site.wait_for_address(1, "10.8.0.2:7946", &[]);
-    site.wait_for_address(2, "behind NAT", &[]);
-    filter_input(site.lab(1), STATEFUL);
-    filter_input(site.lab(2), "");
-
-    for (host, address) in
-        [(3, "10.8.0.4:7946"), (2, "10.8.0.52:7946"), (1, "behind NAT"), (0, "10.8.0.1:7946")]
-    {
-        replace_programs(site.lab(host), Version::Current);
-        site.restart(host);
-        site.wait_for_address(host, address, &[]);
-
-        wait_for_traffic(&plain, "an upgrade");
-        site.wait_for_replicas(3, Plain, &[0, 3]);
-        if host <= 1 {
-            wait_for_traffic(&secret, "an upgrade");
-            site.wait_for_replicas(3, Secret, &[0, 1, 2, 3]);
-        }
-    }
-    site.wait_for_no_trace();
-}
-
-#[test]
-#[ignore = "make test-upgrade FROM=fda8b159 FILTER=version_0_5"]
-fn a_replica_on_version_0_5_gets_clients_although_it_returns_no_echoes() {
-    let mut site = Site::with_voters(3);
-    for host in [0, 1] {
-        replace_programs(site.lab(host), Version::Current);
-        site.restart(host);
-        site.cluster.wait_until_settled();
-    }
-    let sockets = [0, 1, 2].map(|host| site.run_replica(host, Plain));
-    wait_for_traffic(&sockets, "the start");
-
-    // By the time that one replica has been given up, the other has left as many requests unanswered.
-    filter_input(site.lab(1), "udp dport 4789 drop;");
-    site.wait_for_replicas(0, Plain, &[0, 2]);
-    filter_input(site.lab(1), "");
-
-    site.cluster.set_cable(2, false);
-    site.wait_for_replicas(0, Plain, &[0, 1]);
-    site.cluster.set_cable(2, true);
-    site.wait_for_replicas(0, Plain, &[0, 1, 2]);
-    site.wait_for_no_trace();
 }

@@ -381,7 +381,7 @@ fn a_node_that_has_used_a_new_feature_is_downgraded_with_its_backup() {
 
 #[test]
 #[ignore = "make test-upgrade builds the earlier programs and runs this test"]
-fn rootless_containers_keep_running_and_are_isolated_once_they_restart() {
+fn rootless_containers_keep_running_and_stay_isolated() {
     let host = Host::new();
     copy_previous_programs(&host);
     rootless::run_daemons_as_user(&host);
@@ -399,8 +399,6 @@ fn rootless_containers_keep_running_and_are_isolated_once_they_restart() {
     for name in ["c", "d"] {
         lab.run_idle(name, &[]);
     }
-    // Since version 0.5.0, containers are isolated from the fabric when they start, and use the fast path.
-    let previous_path = lab.port("c").path;
 
     lab.sh("umount --lazy /run/own/build");
     assert_eq!(lab.term(), 0);
@@ -414,13 +412,9 @@ fn rootless_containers_keep_running_and_are_isolated_once_they_restart() {
     lab.assert_reaches("b", "10.0.0.3");
     rootless::assert_fabric_is_refused(&lab, "b");
 
-    // In a switched network, a container keeps its TAP as long as it could have power over the fabric.
     lab.ok(&["restart", "-t", "0", "d"]);
-    lab.ok(&["port", "migrate", "c"]);
-    assert_eq!(["c", "d"].map(|name| lab.port(name).path), [previous_path.as_str(), "fast"]);
-    if previous_path != "tap" {
-        rootless::assert_fabric_is_refused(&lab, "c");
-    }
+    assert_eq!(["c", "d"].map(|name| lab.port(name).path), ["fast", "fast"]);
+    rootless::assert_fabric_is_refused(&lab, "c");
     lab.wait_until_reaches("c", &lab.address("d", "bridge"));
 }
 

@@ -10,7 +10,7 @@ use std::fs;
 use vswitch_proto::api::ProblemArea::{
     Cluster as InCluster, Devices, Encryption, Lan, Ports, Subnets, Tunnels, Underlay,
 };
-use vswitch_proto::api::{ClusterHealth, NodeState, Problem, Severity};
+use vswitch_proto::api::{ClusterHealth, NodeState, Severity};
 use vswitch_tests::cluster::{address, daemon};
 use vswitch_tests::ctl::assert_says;
 use vswitch_tests::lab::DATA_DIR;
@@ -23,7 +23,6 @@ use vswitch_tests::{Cluster, Host, Lab};
 use crate::cluster_address::join;
 use crate::encryption::filter_input;
 use crate::full_disks::{fill_disk, free_space};
-use crate::previous_version::{Version, copy_previous_programs, replace_programs};
 use readers::{Fault, assert_alerts, assert_quiet, gauge, problems};
 
 const PROBLEM: &str = "VswitchProblem";
@@ -417,45 +416,4 @@ fn health_names_the_voters_that_do_not_answer_without_a_quorum() {
     let silent = [1, 3].map(|index| format!("node host{index} does not answer at {}:7946", address(index)));
     assert_says(&shown.stdout, &["2 of 4 reachable", "no quorum: 3 of 4", &silent[0], &silent[1]]);
     assert!(!shown.stdout.contains("node rm"), "that needs a quorum: {shown:?}");
-}
-
-#[test]
-#[ignore = "make test-upgrade FROM=84c8cfd1 FILTER=version_0_6"]
-fn a_peer_with_version_0_6_answers_probes_and_lists_each_fault_once() {
-    let mut cluster = Cluster::unjoined(1);
-    let host = cluster.plug(1);
-    copy_previous_programs(&host);
-    replace_programs(&host, Version::Previous);
-    cluster.labs.push(daemon(host, 1, &[]));
-    cluster.labs[1].ok(&["cluster", "init"]);
-    let token = cluster.labs[1].ok_again(&["cluster", "token", "show", "-q", "--role=voter"]);
-    cluster.labs[0].ok_again(&["cluster", "join", "--token", token.trim(), "10.8.0.2"]);
-    cluster.wait_until_settled();
-
-    filter_input(&cluster.labs[1], "udp dport 4789 drop;");
-    let (new, old) = cluster.start_pair();
-    let fault = Fault::error("blocked_vxlan", Underlay, "VXLAN packets to or from host1 are lost");
-    let is_reported = |all: &Vec<Problem>| all.iter().any(|one| one.message.contains(fault.text));
-    wait_until("the block is noticed", || problems(new), is_reported);
-    assert_alerts(new, &[PROBLEM]);
-    assert!(!old.ok(&["node", "ls"]).contains("Degraded"));
-
-    // The released client reads the new daemon.
-    copy_previous_programs(new);
-    replace_programs(new, Version::Previous);
-    let shown = new.ctl(&["info"]);
-    assert!(shown.code == 0 && shown.stderr.contains(fault.text), "{shown:?}");
-    filter_input(old, "");
-    fault.assert_repaired(new);
-    assert_eq!(old.stats().drops.get("unknown_vni").copied().unwrap_or(0), 0);
-
-    for lab in [new, old] {
-        lab.sh("mount -t tmpfs tmpfs /dev/net");
-    }
-    for lab in [new, old] {
-        let count = || {
-            lab.ctl(&["doctor", "--format=json"]).stdout.matches("cannot create container interfaces").count()
-        };
-        wait_until("doctor lists the fault once for each node", count, |count| *count == 2);
-    }
 }

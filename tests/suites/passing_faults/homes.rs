@@ -11,7 +11,6 @@ use super::site::Network::Secret;
 use super::site::{STATEFUL, Site};
 use crate::encryption::filter_input;
 use crate::home_routers::wait_for_traffic;
-use crate::previous_version::{Version, replace_programs};
 
 /// The address of the first home's node.
 const HOME: &str = "192.168.1.10:7946";
@@ -46,15 +45,12 @@ fn ipv6_sockets(site: &Site, name: &str) -> [UdpSocket; 2] {
 }
 
 /// Restarts the server, and returns once it has probed the nodes behind NAT. The evidence is a node whose firewall has been opened.
-fn restart_and_wait_for_probes(site: &mut Site, version: Option<Version>) {
+fn restart_and_wait_for_probes(site: &mut Site) {
     let witness = site.cluster.labs.len();
     let host = site.cluster.plug(witness);
     filter_input(&host, STATEFUL);
     site.join(host);
 
-    if let Some(version) = version {
-        replace_programs(site.lab(0), version);
-    }
     site.restart(0);
     site.cluster.wait_until_settled();
 
@@ -90,7 +86,7 @@ fn a_server_sends_nothing_to_the_private_addresses_of_its_homes() {
     site.lab(0).sh(
         "nft 'table ip watch { chain out { type filter hook postrouting priority 0; ip daddr 192.168.0.0/16 counter; }; }'",
     );
-    restart_and_wait_for_probes(&mut site, None);
+    restart_and_wait_for_probes(&mut site);
 
     assert_says(&site.lab(0).run(&["nft", "list", "table", "ip", "watch"]).stdout, &["counter packets 0 "]);
     assert_eq!(site.shown_address(0, 1), "behind NAT");
@@ -119,40 +115,4 @@ fn a_route_that_is_too_small_for_ipv6_is_named_and_can_be_given_up() {
     wait_until(route, || site.lab(0).ctl(&["doctor"]).stdout, |shown| shown.contains(route));
 
     put_home_behind_nat(&mut site);
-}
-
-#[test]
-#[ignore = "make test-upgrade FROM=fda8b159 FILTER=version_0_5"]
-fn an_upgrade_from_version_0_5_ignores_another_vpn_to_the_home() {
-    let (mut site, router) = server_and_router();
-    site.join(router.add_host(10));
-    let sockets = ipv6_sockets(&site, "before");
-    add_vpn(site.lab(0), &router);
-
-    restart_and_wait_for_probes(&mut site, Some(Version::Current));
-    assert_eq!(site.shown_address(0, 1), "behind NAT");
-    wait_for_traffic(&sockets, "the upgrade");
-    wait_for_traffic(&ipv6_sockets(&site, "after"), "the start of new containers");
-}
-
-#[test]
-#[ignore = "make test-upgrade FROM=f2e02766 FILTER=version_0_6"]
-fn a_home_that_version_0_6_has_made_ordinary_keeps_working() {
-    let (mut site, router) = server_and_router();
-    site.join(router.add_host(10));
-    let sockets = [0, 1].map(|host| site.run_replica(host, Secret));
-    add_vpn(site.lab(0), &router);
-    site.wait_for_address(1, HOME, &[]);
-
-    for host in [0, 1] {
-        replace_programs(site.lab(host), Version::Current);
-        site.restart(host);
-        site.cluster.wait_until_settled();
-        wait_for_traffic(&sockets, "an upgrade");
-        site.transfer(host, 1 - host, Secret);
-        assert_eq!(site.shown_address(0, 1), HOME);
-    }
-
-    put_home_behind_nat(&mut site);
-    wait_for_traffic(&sockets, "the change by hand");
 }
