@@ -73,20 +73,12 @@ jobs:
           test ! -e /usr/local/bin/vswitchd
 
   upgrade:
-    name: upgrade from ${{ matrix.version }}
-    strategy:
-      fail-fast: false
-      matrix:
-        # The last three releases. `filter` selects further tests that are specific to a release.
-        include:
-          - { version: 0.6.0, commit: "84c8cfd1", filter: version_0_6 }
-          - { version: 0.7.0, commit: "362dc4c1" }
-          - { version: 1.0.0-rc.1, commit: "0b0ef00a" }
+    name: upgrade from the previous release
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     env:
-      FROM: ${{ matrix.commit }}
-      SPECIFIC_TESTS: ${{ matrix.filter }}
+      # 1.0.0-rc.1
+      FROM: "0b0ef00a"
     steps:
       - uses: actions/checkout@v5
         with:
@@ -103,9 +95,7 @@ jobs:
       # ci.yml explains the environment.
       - name: Run make test-upgrade
         run: |
-          for filter in previous_version:: ${SPECIFIC_TESTS:+"$SPECIFIC_TESTS"}; do
-            sudo env -i HOME=/root LANG=C.UTF-8 SUDO_UID="$(id -u)" \
-              PATH="$HOME/.cargo/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin" \
-              CARGO_HOME="$HOME/.cargo" RUSTUP_HOME="$HOME/.rustup" RUSTUP_TOOLCHAIN="$RUSTUP_TOOLCHAIN" \
-              make test-upgrade FROM="$FROM" FILTER="$filter"
-          done
+          sudo env -i HOME=/root LANG=C.UTF-8 SUDO_UID="$(id -u)" \
+            PATH="$HOME/.cargo/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin" \
+            CARGO_HOME="$HOME/.cargo" RUSTUP_HOME="$HOME/.rustup" RUSTUP_TOOLCHAIN="$RUSTUP_TOOLCHAIN" \
+            make test-upgrade FROM="$FROM"
