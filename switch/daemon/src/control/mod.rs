@@ -20,6 +20,8 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use vswitch_proto::id::{ContainerId, PortId};
 
 use crate::host::Host;
+use crate::host::docker_dns::DockerDns;
+use crate::host::underlay_probe::ProbeRuns;
 use crate::shared::Daemon;
 use vswitch_consensus::Replica;
 use vswitch_state::{Phase, Snapshot, State};
@@ -54,6 +56,8 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Control {
     pub daemon: Arc<Daemon>,
     pub host: Arc<Host>,
+    pub probes: Arc<ProbeRuns>,
+    pub docker_dns: Arc<DockerDns>,
     pub jobs: Jobs<HostJob>,
     pub order: Arc<Order>,
     pub events: mpsc::Sender<ControlEvent>,
@@ -89,8 +93,12 @@ impl Control {
         let core = Arc::new(tokio::sync::Mutex::new(core));
         let worker =
             HostWorker::new(Arc::clone(&host), Arc::clone(&daemon), Arc::clone(&core), events.clone());
+        let docker_dns = Arc::new(DockerDns::new(Arc::clone(&daemon), Arc::clone(&host.namespaces)));
+
         Control {
             host,
+            probes: Arc::default(),
+            docker_dns,
             jobs: worker.jobs(),
             order: Arc::default(),
             events,

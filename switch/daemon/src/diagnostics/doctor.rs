@@ -20,7 +20,8 @@ use super::query::{self, Query};
 use super::report::{FINDINGS_MAX, HealthFinding, Report, Unseen, add_answer, add_known, finish, of_cluster};
 use crate::config::Ports;
 use crate::control::Control;
-use crate::host::underlay_probe::{Peers, Scope, Underlay};
+use crate::host::docker_dns::DockerDns;
+use crate::host::underlay_probe::{Peers, ProbeRuns, Scope, Underlay};
 use crate::host::{Host, docker_user, encryption, tunnels};
 use crate::read::faults::{self, Fault, FaultKind};
 use crate::read::locations::Locations;
@@ -100,7 +101,7 @@ pub struct Facts {
 pub async fn doctor(control: &Control, all_paths: bool) -> Result<Diagnosis, Error> {
     let daemon = &control.daemon;
     let run_id = u64::from_be_bytes(random_bytes());
-    if !begin(daemon, &control.host, run_id, Scope::All, Peers::default()).await {
+    if !begin(daemon, &control.host, &control.probes, run_id, Scope::All, Peers::default()).await {
         return Err(error(ErrorKind::Conflict, BUSY));
     }
     let probed = probe_cluster(control, run_id, Scope::All, query::others(daemon), all_paths);
@@ -124,9 +125,16 @@ pub async fn doctor(control: &Control, all_paths: bool) -> Result<Diagnosis, Err
 }
 
 /// Starts an underlay probe on this node. Returns `false` if too many probes are already running.
-pub async fn begin(daemon: &Arc<Daemon>, host: &Arc<Host>, run_id: u64, scope: Scope, peers: Peers) -> bool {
+pub async fn begin(
+    daemon: &Arc<Daemon>,
+    host: &Arc<Host>,
+    probes: &Arc<ProbeRuns>,
+    run_id: u64,
+    scope: Scope,
+    peers: Peers,
+) -> bool {
     if !scope.is_all() {
-        return host.probes.start(daemon, run_id, scope, peers, Vec::new(), Vec::new());
+        return probes.start(daemon, run_id, scope, peers, Vec::new(), Vec::new());
     }
     let namespaces = Arc::clone(&host.namespaces);
     let read = daemon.blocking(move |daemon| {
@@ -135,7 +143,7 @@ pub async fn begin(daemon: &Arc<Daemon>, host: &Arc<Host>, run_id: u64, scope: S
     });
     let (ports, servers) = read.await;
     let down = ports.iter().filter(|port| !port.up).map(|port| port.id).collect();
-    host.probes.start(daemon, run_id, scope, peers, down, servers)
+    probes.start(daemon, run_id, scope, peers, down, servers)
 }
 
 /// Starts the probe on the given other nodes, and collects the results once it has finished everywhere.
@@ -177,7 +185,8 @@ async fn probe_cluster(
     let question = Query::Facts { run_id };
     let answers = loop {
         let others = query::ask_all::<Facts>(daemon, others.clone(), &question, ANSWER_TIMEOUT);
-        let (here, mut answers) = tokio::join!(facts(daemon, &control.host, run_id), others);
+        let (here, mut answers) =
+            tokio::join!(facts(daemon, &control.host, &control.probes, &control.docker_dns, run_id), others);
         let node = own.0.unwrap_or(NodeId(0));
         answers.push((node, own.1.clone(), Ok(here.unwrap_or_default())));
 
@@ -214,8 +223,14 @@ fn group_of(nodes: &[NodeId], node: NodeId) -> &[NodeId] {
 
 /// Returns this node's results for the underlay probe with the ID `run_id`, and the faults found on this host. Returns `None` if
 /// this node does not know that probe.
-pub async fn facts(daemon: &Arc<Daemon>, host: &Arc<Host>, run_id: u64) -> Option<Facts> {
-    let mut underlay = host.probes.result(daemon, run_id)?;
+pub async fn facts(
+    daemon: &Arc<Daemon>,
+    host: &Arc<Host>,
+    probes: &ProbeRuns,
+    docker_dns: &Arc<DockerDns>,
+    run_id: u64,
+) -> Option<Facts> {
+    let mut underlay = probes.result(daemon, run_id)?;
     // The lost probes of a node that has moved say nothing about routes or firewalls. The node reports the move itself.
     if underlay.vtep.take_if(|vtep| tunnels::moved_to(vtep.ip(), daemon).is_some()).is_some() {
         underlay.sent.clear();
@@ -239,7 +254,7 @@ pub async fn facts(daemon: &Arc<Daemon>, host: &Arc<Host>, run_id: u64) -> Optio
 
     faults.extend(daemon.blocking(recent_drops).await);
     faults.extend(mtu::too_large(daemon, host).await.into_iter().map(|line| (Severity::Warning, line)));
-    faults.extend(host.docker_dns.warning().await.map(|line| (Severity::Warning, line)));
+    faults.extend(docker_dns.warning().await.map(|line| (Severity::Warning, line)));
     faults.extend(silent_peers.map(|line| (Severity::Error, line)));
 
     let seen = daemon.snapshot();
@@ -263,7 +278,7 @@ pub async fn facts(daemon: &Arc<Daemon>, host: &Arc<Host>, run_id: u64) -> Optio
     let servers = useless.chain(name_servers::faulty(&underlay.faulty_for_containers));
     faults.extend(servers.map(|line| (Severity::Warning, line)));
     faults.extend(of_containers.into_iter().map(|fault| (fault.severity, fault.message)));
-    faults.extend(host.docker_dns.ambiguous_names().await.into_iter().map(|line| (Severity::Warning, line)));
+    faults.extend(docker_dns.ambiguous_names().await.into_iter().map(|line| (Severity::Warning, line)));
     faults.truncate(FINDINGS_MAX);
 
     let name = daemon.cluster.name();

@@ -10,8 +10,10 @@ use super::query::Query;
 use super::{doctor, topology, trace, verify};
 use crate::control::Control;
 use crate::host::Host;
+use crate::host::docker_dns::DockerDns;
 use crate::host::peers;
 use crate::host::ports::remote;
+use crate::host::underlay_probe::ProbeRuns;
 use crate::networks::needed_networks;
 use crate::shared::Daemon;
 
@@ -20,15 +22,27 @@ pub fn answer_nodes(control: &Control) {
     // Weak references avoid a cycle: the daemon owns the cluster handle, which owns this closure.
     let daemon = Arc::downgrade(&control.daemon);
     let host = Arc::downgrade(&control.host);
+    let docker_dns = Arc::downgrade(&control.docker_dns);
+    let probes = Arc::clone(&control.probes);
     control.daemon.cluster.observer().answer_by(move |node, question| {
         let (Some(daemon), Some(host)) = (daemon.upgrade(), host.upgrade()) else { return Vec::new() };
+        let Some(docker_dns) = docker_dns.upgrade() else { return Vec::new() };
         // The handler runs on a thread that may block.
-        Handle::current().block_on(answer(&daemon, &host, node, question)).unwrap_or_default()
+        Handle::current()
+            .block_on(answer(&daemon, &host, &probes, &docker_dns, node, question))
+            .unwrap_or_default()
     });
 }
 
 /// Handles a query from another node. Returns `None` for a query that this version does not know.
-async fn answer(daemon: &Arc<Daemon>, host: &Arc<Host>, from: NodeId, question: &[u8]) -> Option<Vec<u8>> {
+async fn answer(
+    daemon: &Arc<Daemon>,
+    host: &Arc<Host>,
+    probes: &Arc<ProbeRuns>,
+    docker_dns: &Arc<DockerDns>,
+    from: NodeId,
+    question: &[u8],
+) -> Option<Vec<u8>> {
     if let Some(answer) = peers::query::answer(daemon, question) {
         return Some(answer);
     }
@@ -45,9 +59,11 @@ async fn answer(daemon: &Arc<Daemon>, host: &Arc<Host>, from: NodeId, question: 
             to_vec(&daemon.blocking(move |daemon| remote::refusal(daemon, &ports, is_named)).await)
         }
         Query::StartProbe { run_id, scope, peers } => {
-            to_vec(&doctor::begin(daemon, host, run_id, scope, peers).await)
+            to_vec(&doctor::begin(daemon, host, probes, run_id, scope, peers).await)
         }
-        Query::Facts { run_id } => to_vec(&doctor::facts(daemon, host, run_id).await.unwrap_or_default()),
+        Query::Facts { run_id } => {
+            to_vec(&doctor::facts(daemon, host, probes, docker_dns, run_id).await.unwrap_or_default())
+        }
     };
     answer.ok()
 }

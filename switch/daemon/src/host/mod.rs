@@ -9,7 +9,6 @@ use std::time::Duration;
 use vswitch_proto::id::ContainerId;
 
 use crate::shared::{Daemon, blocking};
-use docker_dns::DockerDns;
 use drivers::ipam::Allocator;
 use error::HostError;
 use interface::docker::create_for_engine;
@@ -18,7 +17,6 @@ use interface::wire_ends::WireEnds;
 use interface::{InterfaceError, create_in_container, set_up};
 use namespaces::Namespaces;
 use removal::Removals;
-use underlay_probe::ProbeRuns;
 use vswitch_dataplane::tap::TapConfig;
 use vswitch_dataplane::worker::{Device, PortConfig};
 use vswitch_netlink as netlink;
@@ -66,11 +64,9 @@ pub struct Host {
     /// Containers in which a process keeps the hosts file open. Updates of these hosts files do not wait for the file to be
     /// closed.
     held_open: Mutex<HashSet<ContainerId>>,
-    pub probes: Arc<ProbeRuns>,
     pub wire_ends: Arc<WireEnds>,
     pub removals: Removals,
     pub lans: Arc<lan::Lans>,
-    pub docker_dns: Arc<DockerDns>,
 }
 
 impl Host {
@@ -79,18 +75,8 @@ impl Host {
         let wire_ends = Arc::new(WireEnds::new(Arc::clone(&daemon), Arc::clone(&namespaces)));
         let removals = Removals::new(Arc::clone(&daemon), Arc::clone(&namespaces), Arc::clone(&wire_ends));
         let lans = Arc::new(lan::Lans::new(Arc::clone(&daemon)));
-        let docker_dns = Arc::new(DockerDns::new(Arc::clone(&daemon), Arc::clone(&namespaces)));
 
-        Host {
-            daemon,
-            namespaces,
-            wire_ends,
-            removals,
-            lans,
-            docker_dns,
-            probes: Arc::default(),
-            held_open: Mutex::default(),
-        }
+        Host { daemon, namespaces, wire_ends, removals, lans, held_open: Mutex::default() }
     }
 
     /// Executes one action of a plan, such as creating an interface. If `recovering` is set, an existing interface is taken over

@@ -28,7 +28,7 @@ pub async fn check_tunnels(control: &Control, health: &mut ClusterHealth, all_pa
         }
 
         let run_id = u64::from_be_bytes(random_bytes());
-        if !begin(&control.daemon, &control.host, run_id, scope, Peers::default()).await {
+        if !begin(&control.daemon, &control.host, &control.probes, run_id, scope, Peers::default()).await {
             health.problems.push(format!("the tunnels were not checked: {BUSY}"));
             return;
         }

@@ -47,7 +47,7 @@ pub async fn keep(control: Control) {
         pause = (pause * 2).min(PAUSE_MAX);
 
         let run_id = u64::from_be_bytes(random_bytes());
-        if !begin(daemon, &control.host, run_id, Scope::Tunnels, Peers::default()).await {
+        if !begin(daemon, &control.host, &control.probes, run_id, Scope::Tunnels, Peers::default()).await {
             continue;
         }
 

@@ -344,7 +344,7 @@ pub async fn join(control: &Control, request: docker::Join) -> Result<Answer, Er
             let join = OwnedChange::Join { endpoint: container, sandbox };
             commit(control, turn.id, join, None).await?;
         }
-        control.host.docker_dns.update().await;
+        control.docker_dns.update().await;
         if let Some(interface) = interface {
             task::spawn(remove_qdisc_when_moved(Arc::clone(&control.daemon), interface.port, interface.mac));
             super::connectivity::expect_ports(control, interface.port, &options).await;

@@ -173,7 +173,7 @@ async fn follow(
     super::readiness::publish(&docker.control.daemon, &inventory);
     known.members.append(&mut inventory.inspected);
     known.members.retain(|endpoint, _| inventory.endpoints.contains_key(endpoint));
-    docker.control.host.docker_dns.set_directory(directory(&known.members, &inventory));
+    docker.control.docker_dns.set_directory(directory(&known.members, &inventory));
 
     let mut warnings = missing_aliases(&state, &inventory, &known.members);
     warnings.extend(ignored_addresses(&docker.control.snapshot(), &inventory));

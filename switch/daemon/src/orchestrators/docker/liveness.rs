@@ -62,7 +62,7 @@ impl Liveness {
             }
             (Err(_), _) => {
                 // A DNS proxy may be all that keeps the namespace alive.
-                control.host.docker_dns.release_exited().await;
+                control.docker_dns.release_exited().await;
                 Liveness::Hidden
             }
         }

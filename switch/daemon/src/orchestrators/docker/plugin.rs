@@ -91,7 +91,7 @@ pub async fn start(docker: Docker, vitals: &Vitals) -> anyhow::Result<Plugin> {
     let inventory =
         vitals.clone().watch("the task that watches Docker Engine", inventory::keep(docker.clone()));
     plugin.tasks.push(tokio::spawn(inventory));
-    let dns = Arc::clone(plugin.dns.insert(Arc::clone(&docker.control.host.docker_dns)));
+    let dns = Arc::clone(plugin.dns.insert(Arc::clone(&docker.control.docker_dns)));
     plugin.tasks.push(tokio::spawn(vitals.clone().watch("the task that starts DNS proxies", dns.run())));
     let firewall = docker_user::keep(Arc::clone(&docker.control.daemon));
     plugin.tasks.push(tokio::spawn(vitals.clone().watch("the task that checks DOCKER-USER", firewall)));
