@@ -32,6 +32,7 @@ const ROOMS: &[&str] = &[
     "fabric",
     "shared",
     "host",
+    "dns",
     "control",
     "endpoints",
     "cluster",

@@ -13,6 +13,7 @@
 //! | `read` | read-only API queries, answered from this node's state and counters |
 //! | `containers`, `endpoints`, `networks`, [`cluster`] | the use cases, one per file |
 //! | `control` | the pipeline of every change: request, ordering, commit, and application to the host |
+//! | `dns` | the DNS proxies in Docker's and Podman's containers |
 //! | `host` | namespaces, interfaces, published ports, third-party drivers and tunnels on this host |
 //! | `shared` | the daemon's shared in-memory data |
 //! | `fabric` | the fast path's network namespace: veth pairs, the VXLAN device and kernel NAT |
@@ -31,6 +32,7 @@ pub mod config;
 mod containers;
 mod control;
 mod diagnostics;
+mod dns;
 mod endpoints;
 mod events;
 mod fabric;

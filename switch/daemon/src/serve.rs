@@ -313,7 +313,7 @@ fn start_keepers(keepers: &mut JoinSet<()>, control: &Control, vitals: &Vitals) 
 
     if control.daemon.config.dns_proxy {
         let proxies =
-            crate::host::podman_dns::keep(Arc::clone(&control.daemon), Arc::clone(&control.host.namespaces));
+            crate::dns::podman::keep(Arc::clone(&control.daemon), Arc::clone(&control.host.namespaces));
         keepers.spawn(vitals.clone().watch("the task that starts DNS proxies for Podman", proxies));
     }
 

@@ -19,8 +19,8 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use vswitch_proto::id::{ContainerId, PortId};
 
+use crate::dns::docker::DockerDns;
 use crate::host::Host;
-use crate::host::docker_dns::DockerDns;
 use crate::host::underlay_probe::ProbeRuns;
 use crate::shared::Daemon;
 use vswitch_consensus::Replica;

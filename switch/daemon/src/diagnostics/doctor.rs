@@ -20,7 +20,7 @@ use super::query::{self, Query};
 use super::report::{FINDINGS_MAX, HealthFinding, Report, Unseen, add_answer, add_known, finish, of_cluster};
 use crate::config::Ports;
 use crate::control::Control;
-use crate::host::docker_dns::DockerDns;
+use crate::dns::docker::DockerDns;
 use crate::host::underlay_probe::{Peers, ProbeRuns, Scope, Underlay};
 use crate::host::{Host, docker_user, encryption, tunnels};
 use crate::read::faults::{self, Fault, FaultKind};

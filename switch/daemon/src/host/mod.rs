@@ -28,7 +28,6 @@ use vswitch_sys::lock;
 use vswitch_sys::netns::NetNs;
 
 pub mod docker_bridges;
-pub mod docker_dns;
 pub mod docker_hosts;
 pub mod docker_user;
 pub mod drivers;
@@ -45,7 +44,6 @@ pub mod name_servers;
 pub mod namespaces;
 pub mod nat_policy;
 pub mod peers;
-pub mod podman_dns;
 pub mod ports;
 mod removal;
 pub mod resolv_conf;

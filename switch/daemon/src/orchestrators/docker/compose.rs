@@ -9,7 +9,7 @@ use vswitch_proto::id::EndpointId;
 use vswitch_state::State;
 
 use super::engine::EngineInventory;
-use crate::host::docker_dns::search::Member;
+use crate::dns::docker::search::Member;
 
 /// Returns a warning for each endpoint that lacks the alias for its service.
 pub fn missing_aliases(

@@ -35,7 +35,7 @@ use vswitch_proto::command::PortRequest;
 use vswitch_proto::id::{ContainerId, EndpointId, Name, NetworkId};
 use vswitch_proto::port_syntax::{self, PUBLISH_OPTION};
 
-use crate::host::docker_dns::search;
+use crate::dns::docker::search;
 use crate::host::namespaces::sandbox::InitProcess;
 use crate::shared::peers::Unready;
 use vswitch_sys::lock;

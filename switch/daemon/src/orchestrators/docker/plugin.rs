@@ -16,7 +16,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::timeout;
 
 use super::{Docker, inventory, server};
-use crate::host::docker_dns::DockerDns;
+use crate::dns::docker::DockerDns;
 use crate::host::docker_user;
 use crate::host::interface::docker::engine_namespace_fault;
 use crate::shared::engine_lists::PluginSocket;

@@ -14,8 +14,8 @@ use std::{env, fs};
 use vswitch_proto::command::{ContainerKind, NetnsIdentity};
 use vswitch_proto::id::ContainerId;
 
-use super::docker_dns::proxy::{Proxy, Resolve, Response, Servers};
-use super::namespaces::Namespaces;
+use super::docker::proxy::{Proxy, Resolve, Response, Servers};
+use crate::host::namespaces::Namespaces;
 use crate::shared::{Daemon, blocking};
 use vswitch_datapath::forward::{EntryPoint, Ingress};
 use vswitch_datapath::gateway::dns::{self, Answer, Query, Server};

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
-use super::interface::docker::engine_namespace;
-use super::namespaces::Namespaces;
+use crate::host::interface::docker::engine_namespace;
+use crate::host::namespaces::Namespaces;
 use crate::shared::{Daemon, blocking};
 use proxy::{Proxy, Servers};
 use resolver::Resolver;
