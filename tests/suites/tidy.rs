@@ -32,6 +32,7 @@ const ROOMS: &[&str] = &[
     "fabric",
     "shared",
     "host",
+    "paths",
     "dns",
     "control",
     "endpoints",

@@ -14,7 +14,8 @@
 //! | `containers`, `endpoints`, `networks`, [`cluster`] | the use cases, one per file |
 //! | `control` | the pipeline of every change: request, ordering, commit, and application to the host |
 //! | `dns` | the DNS proxies in Docker's and Podman's containers |
-//! | `host` | namespaces, interfaces, published ports, third-party drivers and tunnels on this host |
+//! | `paths` | the tunnels to other nodes, their keys, and the probes that test them |
+//! | `host` | namespaces, interfaces, published ports and third-party drivers on this host |
 //! | `shared` | the daemon's shared in-memory data |
 //! | `fabric` | the fast path's network namespace: veth pairs, the VXLAN device and kernel NAT |
 //! | `handover` | the descriptors that pass from one daemon to the next |
@@ -42,6 +43,7 @@ mod http;
 mod journal;
 mod networks;
 pub mod orchestrators;
+mod paths;
 pub mod program;
 mod read;
 mod recover;

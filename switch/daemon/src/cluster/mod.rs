@@ -10,7 +10,7 @@ use vswitch_proto::api::{ClusterFounded, ClusterJoin, ClusterJoined, Error, Erro
 use vswitch_proto::id::Name;
 
 use crate::config::Config;
-use crate::host::peers::query::ask_about_vxlan;
+use crate::paths::peers::query::ask_about_vxlan;
 use crate::shared::{Daemon, cluster_failed, error};
 use crate::socket;
 use vswitch_consensus::service::{self, ClusterError, ClusterHandle, Tokens};

@@ -21,7 +21,7 @@ use vswitch_proto::id::{ContainerId, PortId};
 
 use crate::dns::docker::DockerDns;
 use crate::host::Host;
-use crate::host::underlay_probe::ProbeRuns;
+use crate::paths::underlay_probe::ProbeRuns;
 use crate::shared::Daemon;
 use vswitch_consensus::Replica;
 use vswitch_state::{Phase, Snapshot, State};

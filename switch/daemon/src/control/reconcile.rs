@@ -11,7 +11,7 @@ use super::host_jobs::{Begun, HostJob, cancel_retries, container_of};
 use crate::fabric::Fabric;
 use crate::host::health::HostHealth;
 use crate::host::lan;
-use crate::host::tunnels::Tunnels;
+use crate::paths::tunnels::Tunnels;
 use crate::shared::{feed, now_ms};
 use vswitch_datapath::forward::stale::Stale;
 use vswitch_datapath::tables::Tables;

@@ -1,7 +1,7 @@
 //! The `doctor` command, which looks for faults that keep containers from reaching each other: on the hosts, in the network
 //! between them, and in the cluster. It changes nothing.
 //!
-//! Each node reports its [current faults](crate::read::faults) and the results of an [underlay probe](crate::host::underlay_probe).
+//! Each node reports its [current faults](crate::read::faults) and the results of an [underlay probe](crate::paths::underlay_probe).
 //! [`findings`] turns the probe results into findings. The problems that
 //! [`health`](vswitch_consensus::service::ClusterHandle::health) reports about the cluster are added to them.
 
@@ -21,8 +21,9 @@ use super::report::{FINDINGS_MAX, HealthFinding, Report, Unseen, add_answer, add
 use crate::config::Ports;
 use crate::control::Control;
 use crate::dns::docker::DockerDns;
-use crate::host::underlay_probe::{Peers, ProbeRuns, Scope, Underlay};
-use crate::host::{Host, docker_user, encryption, tunnels};
+use crate::host::{Host, docker_user};
+use crate::paths::underlay_probe::{Peers, ProbeRuns, Scope, Underlay};
+use crate::paths::{encryption, tunnels};
 use crate::read::faults::{self, Fault, FaultKind};
 use crate::read::locations::Locations;
 use crate::read::{switch, vm};

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use vswitch_proto::command::Protocol;
 use vswitch_proto::id::{Name, NetworkId, NodeId, Vni};
 
-use crate::host::underlay_probe::{Peers, Scope};
+use crate::paths::underlay_probe::{Peers, Scope};
 use crate::shared::Daemon;
 use vswitch_consensus::observer::Unobserved;
 use vswitch_consensus::service::OBSERVE_TIMEOUT;

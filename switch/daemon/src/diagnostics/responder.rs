@@ -11,10 +11,10 @@ use super::{doctor, topology, trace, verify};
 use crate::control::Control;
 use crate::dns::docker::DockerDns;
 use crate::host::Host;
-use crate::host::peers;
 use crate::host::ports::remote;
-use crate::host::underlay_probe::ProbeRuns;
 use crate::networks::needed_networks;
+use crate::paths::peers;
+use crate::paths::underlay_probe::ProbeRuns;
 use crate::shared::Daemon;
 
 /// Registers the handler for queries from other nodes.

@@ -32,7 +32,6 @@ pub mod docker_hosts;
 pub mod docker_user;
 pub mod drivers;
 mod dummy_routes;
-pub mod encryption;
 mod error;
 pub mod foreign_routes;
 pub mod health;
@@ -43,7 +42,6 @@ pub mod lost_connections;
 pub mod name_servers;
 pub mod namespaces;
 pub mod nat_policy;
-pub mod peers;
 pub mod ports;
 mod removal;
 pub mod resolv_conf;
@@ -51,8 +49,6 @@ pub mod sockets;
 pub mod successor;
 pub mod systemd;
 mod trusted_process;
-pub mod tunnels;
-pub mod underlay_probe;
 pub mod vm;
 
 /// Executes actions on this host, and holds the parts that keep track of it.

@@ -16,8 +16,8 @@ use super::failure::{CreatedResult, Done, Failure, Forced, Json, JsonResult, Pro
 use crate::cluster;
 use crate::control::Control;
 use crate::diagnostics::doctor::health::check_tunnels;
-use crate::host::encryption;
 use crate::networks::overlaps;
+use crate::paths::encryption;
 use crate::shared::cluster_failed;
 use vswitch_consensus::service;
 use vswitch_sys::task;

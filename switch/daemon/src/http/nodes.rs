@@ -11,7 +11,7 @@ use crate::control::Control;
 
 pub async fn list(State(control): State<Control>) -> JsonResult<Vec<Node>> {
     let mut nodes = control.daemon.cluster.nodes().await?;
-    crate::host::encryption::add_relays(&control.daemon, &mut nodes);
+    crate::paths::encryption::add_relays(&control.daemon, &mut nodes);
     Ok(Answer(nodes))
 }
 

@@ -12,9 +12,9 @@ use vswitch_sys::{lock, process};
 
 use super::{cluster_ports, privileges, switch, vm, waits};
 use crate::endpoints::connect::disconnect_command;
-use crate::host::encryption::names;
 use crate::host::interface::docker::engine_namespace_fault;
 use crate::networks::subnets;
+use crate::paths::encryption::names;
 use crate::shared::Daemon;
 use crate::shared::engine_lists::PluginSocket;
 use crate::shared::waits::{Shown, Wanted};

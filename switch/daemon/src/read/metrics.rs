@@ -15,7 +15,7 @@ use vswitch_proto::api::{
 use super::faults::{self, Fault, FaultKind};
 use super::switch;
 use crate::control::Control;
-use crate::host::encryption;
+use crate::paths::encryption;
 use crate::shared::Daemon;
 use vswitch_consensus::service::CommitTimes;
 use vswitch_datapath::forward::DropReason;

@@ -1,4 +1,4 @@
-//! The keys of encrypted networks. [`host::encryption`](crate::host::encryption) keeps them up to date.
+//! The keys of encrypted networks. [`paths::encryption`](crate::paths::encryption) keeps them up to date.
 
 use std::env;
 use std::sync::Mutex;

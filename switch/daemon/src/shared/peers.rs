@@ -1,4 +1,4 @@
-//! The table of peers, and the readiness of this node's own replicas. [`host::peers`](crate::host::peers) keeps the table up to date.
+//! The table of peers, and the readiness of this node's own replicas. [`paths::peers`](crate::paths::peers) keeps the table up to date.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;

@@ -12,7 +12,7 @@ use vswitch_proto::id::{Name, NodeId};
 use vswitch_proto::wire::encapsulation::Encapsulation;
 use vswitch_state::shared::{Node, Shared};
 
-use crate::host::underlay_probe::{Arrived, Sent, Underlay};
+use crate::paths::underlay_probe::{Arrived, Sent, Underlay};
 
 /// Minimum value that `--underlay-mtu` accepts, which is the minimum MTU of IPv6.
 const UNDERLAY_MTU_MIN: u32 = 1280;

@@ -14,7 +14,7 @@ use super::findings::{NodeProbes, from_probes, lost_encrypted, vxlan_severity};
 use super::{BUSY, begin, probe_cluster};
 use crate::control::Control;
 use crate::diagnostics::report::Unseen;
-use crate::host::underlay_probe::{Peers, Scope};
+use crate::paths::underlay_probe::{Peers, Scope};
 use crate::shared::random_bytes;
 
 /// Probes the paths between the nodes that are ready, and adds the faults to `health`.

@@ -15,8 +15,8 @@ use super::findings::NodeProbes;
 use super::{begin, probe_cluster};
 use crate::control::Control;
 use crate::diagnostics::query;
-use crate::host::tunnels::nat_address;
-use crate::host::underlay_probe::{Peers, Scope};
+use crate::paths::tunnels::nat_address;
+use crate::paths::underlay_probe::{Peers, Scope};
 use crate::shared::{Daemon, random_bytes};
 
 /// Initial interval between underlay probes. The interval doubles after each failure, up to `PAUSE_MAX`.

@@ -393,7 +393,7 @@ impl<'a> Steps<'a> {
         let told = match outcome {
             Outcome::Tunneled(vtep) if is_encrypted => {
                 let node = self.view.shared.nodes().find(|node| node.info.vtep == *vtep);
-                let relay = node.and_then(|node| crate::host::encryption::relay_to(self.daemon, node.id));
+                let relay = node.and_then(|node| crate::paths::encryption::relay_to(self.daemon, node.id));
                 let relay = relay.map(|relay| format!(", through the relay {relay}")).unwrap_or_default();
                 format!("sent encrypted to {}{relay}", self.locations.host(*vtep))
             }

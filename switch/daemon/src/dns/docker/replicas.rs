@@ -14,7 +14,7 @@ use vswitch_proto::wire::encapsulation::Encapsulation;
 use vswitch_state::State;
 
 use super::search::Found;
-use crate::host::peers;
+use crate::paths::peers;
 use crate::shared::{Daemon, now_ms};
 
 /// Age of a container at which the periodic checks have found the failed nodes among those of its replicas.

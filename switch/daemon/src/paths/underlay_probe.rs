@@ -19,8 +19,8 @@ use vswitch_proto::wire::ethernet;
 use vswitch_proto::wire::vxlan::overhead_bytes;
 
 use super::encryption;
-use super::name_servers::{self, ContainerServer, ContainerServers, Fault};
 use crate::fabric::Fabric;
+use crate::host::name_servers::{self, ContainerServer, ContainerServers, Fault};
 use crate::shared::{Daemon, blocking};
 use vswitch_datapath::frame::probe::Probe;
 use vswitch_netlink as netlink;

@@ -8,7 +8,7 @@ use vswitch_state::Snapshot;
 use vswitch_state::peers::Reason;
 
 use super::local;
-use crate::host::encryption::names;
+use crate::paths::encryption::names;
 use crate::shared::Daemon;
 use crate::shared::peers::Unready;
 
