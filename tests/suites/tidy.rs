@@ -43,7 +43,7 @@ const ROOMS: &[&str] = &[
     "diagnostics",
     "admission",
     "http",
-    "orchestrators",
+    "docker",
 ];
 
 /// The only crate with `unsafe`.

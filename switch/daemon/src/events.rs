@@ -10,8 +10,8 @@ use tokio::time::MissedTickBehavior;
 use crate::containers::lifecycle::{Event, check_namespaces_again, notify};
 use crate::control::reconcile::{self, follow_cluster};
 use crate::control::{Control, ControlEvent};
+use crate::docker::{Docker, ask_engine};
 use crate::endpoints::lost::{self, port_died};
-use crate::orchestrators::docker::{Docker, ask_engine};
 use vswitch_datapath::gateway::guest::ADVERTISEMENT_INTERVAL;
 use vswitch_sys::task;
 

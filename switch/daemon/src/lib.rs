@@ -7,7 +7,7 @@
 //! | --- | --- |
 //! | [`program`] | parses the arguments and selects what to run |
 //! | [`serve`], `events`, `recover`, `journal` | startup, shutdown, logging and the control loop |
-//! | `http`, [`orchestrators`] | external requests, each mapped to a call into the layers below |
+//! | `http`, [`docker`] | external requests, each mapped to a call into the layers below |
 //! | `admission` | which clients may connect, and how many |
 //! | `diagnostics` | `doctor`, `verify`, `trace`, `capture` and the topology, which send probes or ask other nodes |
 //! | `read` | read-only API queries, answered from this node's state and counters |
@@ -34,6 +34,7 @@ mod containers;
 mod control;
 mod diagnostics;
 mod dns;
+pub mod docker;
 mod endpoints;
 mod events;
 mod fabric;
@@ -42,7 +43,6 @@ mod host;
 mod http;
 mod journal;
 mod networks;
-pub mod orchestrators;
 mod paths;
 pub mod program;
 mod read;

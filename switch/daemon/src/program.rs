@@ -15,7 +15,7 @@ use vswitch_proto::stored::Levels;
 use vswitch_runtime::ShimExecutable;
 
 use crate::config::{self, Arguments, Config, RecoverArguments};
-use crate::orchestrators::docker;
+use crate::docker;
 use crate::{apparmor, cluster, handover, rootless, serve};
 
 /// Environment variable that makes a debug build act as the next version, for upgrade tests.

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use vswitch_datapath::gateway::dns;
 use vswitch_datapath::tables::Names;
-use vswitchd::orchestrators::docker::server as docker;
+use vswitchd::docker::server as docker;
 
 const CALLS: [&str; 13] = [
     "/NetworkDriver.CreateNetwork",
