@@ -48,7 +48,7 @@ pub async fn run(control: Control, docker: Docker, mut queue: mpsc::Receiver<Con
             }
             _ = advertisements.tick() => advertise_routers(&control),
             Ok(()) = cluster.changed(), if !is_due => is_due = true,
-            () = control.daemon.observed_change.notified(), if !is_due => is_due = true,
+            () = control.daemon.observed.changed.notified(), if !is_due => is_due = true,
             () = tokio::time::sleep_until(due), if is_due => {
                 cluster.mark_unchanged();
                 follow_cluster(&control).await;

@@ -115,7 +115,9 @@ impl DockerDns {
             let next_attempt = attempts.min();
 
             let running = clients.values().filter(|client| matches!(client.status, Status::Running(_)));
-            dns.daemon.set_dns_proxies(running.map(|client| client.resolver.first_endpoint()).collect());
+            dns.daemon
+                .observed
+                .set_dns_proxies(running.map(|client| client.resolver.first_endpoint()).collect());
             next_attempt
         })
         .await

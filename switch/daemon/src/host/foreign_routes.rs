@@ -55,7 +55,8 @@ pub async fn read_all(daemon: &Daemon, namespaces: &Namespaces) {
 pub async fn read(daemon: &Daemon, namespaces: &Namespaces, container: &Container) {
     let prefixes = foreign_prefixes(daemon, namespaces, container).await;
     let prefixes = prefixes.filter(|prefixes| prefixes.len() <= PREFIXES_MAX);
-    daemon.set_foreign_routes(container.id, prefixes.unwrap_or_else(|| netlink::ALL_DESTINATIONS.into()));
+    let prefixes = prefixes.unwrap_or_else(|| netlink::ALL_DESTINATIONS.into());
+    daemon.observed.set_foreign_routes(container.id, prefixes, || daemon.state());
 }
 
 /// Returns the prefixes outside the network of a container's ports that the container may not route to that network's gateway.

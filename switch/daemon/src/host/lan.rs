@@ -309,7 +309,7 @@ pub fn read_parents<'a>(daemon: &Daemon, view: View<'a>) -> Vec<(&'a Network, Re
         let mtu = parent.as_ref().ok().map(|parent| parent.interface.link.mtu).or(last)?;
         (mtu < daemon.settings().configured_mtu(view, network)).then_some((network.vni, mtu))
     });
-    daemon.set_parent_mtus(lowered.collect());
+    daemon.observed.set_parent_mtus(lowered.collect());
     found
 }
 

@@ -144,7 +144,7 @@ impl Driver {
             self.save_again.note("the list of silent nodes", saved);
         }
         daemon.problems.set_withheld_replicas(report::warning(daemon, seen, &withheld));
-        daemon.set_outages(outages);
+        daemon.observed.set_outages(outages);
 
         report::log_changes(seen, &self.withheld, &withheld);
         self.withheld = withheld;

@@ -2,17 +2,17 @@
 //!
 //! The layers above all read this module, and it imports none of them. Only [`control`](crate::control) changes the state.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use arc_swap::ArcSwap;
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_proto::command::NetworkKind;
-use vswitch_proto::id::{ContainerId, EndpointId, InterfaceName, MacAddr, NetworkId, PortId, RequestId, Vni};
+use vswitch_proto::id::{ContainerId, EndpointId, InterfaceName, MacAddr, NetworkId, PortId, RequestId};
 use vswitch_proto::wire::encapsulation::Encapsulation;
 
 use crate::config::{Config, Ports};
@@ -27,6 +27,7 @@ use feed::Feed;
 use impairment_files::ImpairmentFiles;
 use keys::Keys;
 use launches::Launches;
+use observed::Observed;
 use overlay_subnets::OverlaySubnets;
 use peers::Peers;
 use port_problems::PortProblems;
@@ -45,7 +46,7 @@ use vswitch_state::allocator::Allocator;
 use vswitch_state::lan::LanFacts;
 use vswitch_state::plan::{Attach, Settings, Surroundings};
 use vswitch_state::replicas::Outages;
-use vswitch_state::{ForeignRoutes, Network, Snapshot, State};
+use vswitch_state::{Network, Snapshot, State};
 use vswitch_sys::netns::NetNs;
 use vswitch_sys::{lock, task};
 use waits::Waits;
@@ -62,6 +63,7 @@ pub mod impairment_files;
 pub mod keys;
 pub mod launches;
 pub mod lease_file;
+mod observed;
 pub mod overlay_subnets;
 pub mod peers;
 pub mod port_problems;
@@ -114,14 +116,7 @@ pub struct Daemon {
     pub launches: Launches,
     pub engine_lists: EngineLists,
     pub unanswered: Unanswered,
-    /// Notified when [`Snapshot::down_inside`], [`Snapshot::lans`], [`Snapshot::outages`], [`Snapshot::foreign_routes`] or
-    /// [`Snapshot::dns_proxies`] changes.
-    pub observed_change: Notify,
-    down_inside: Mutex<Arc<BTreeSet<EndpointId>>>,
-    lans: Mutex<Arc<LanFacts>>,
-    outages: ArcSwap<Outages>,
-    foreign_routes: Mutex<Arc<ForeignRoutes>>,
-    dns_proxies: ArcSwap<BTreeSet<ContainerId>>,
+    pub observed: Observed,
     starting: Mutex<Arc<BTreeSet<ContainerId>>>,
     state: ArcSwap<State>,
     /// Counter that is incremented on every change, to wake tasks that wait for one.
@@ -179,12 +174,7 @@ impl Daemon {
             launches: Launches::default(),
             engine_lists: EngineLists::default(),
             unanswered: Unanswered::default(),
-            observed_change: Notify::new(),
-            down_inside: Mutex::default(),
-            lans: Mutex::new(Arc::new(lans)),
-            outages: ArcSwap::from_pointee(Outages::of_nodes(&lost_nodes)),
-            foreign_routes: Mutex::default(),
-            dns_proxies: ArcSwap::default(),
+            observed: Observed::new(lans, Outages::of_nodes(&lost_nodes)),
             starting: Mutex::default(),
             state: ArcSwap::new(state),
             revision: watch::Sender::new(0),
@@ -303,8 +293,8 @@ impl Daemon {
         let cluster = self.cluster.in_effect();
         let node = cluster.as_ref().map(|(_, node)| *node);
         let suspended = if cluster.is_none() { Some(self.cluster.state()) } else { None };
-        let down_inside = Arc::clone(&lock(&self.down_inside));
-        let lans = Arc::clone(&lock(&self.lans));
+        let down_inside = Arc::clone(&lock(&self.observed.down_inside));
+        let lans = Arc::clone(&lock(&self.observed.lans));
 
         Snapshot {
             local,
@@ -314,9 +304,9 @@ impl Daemon {
             node,
             down_inside,
             lans,
-            outages: self.outages.load_full(),
-            foreign_routes: Arc::clone(&lock(&self.foreign_routes)),
-            dns_proxies: self.dns_proxies.load_full(),
+            outages: self.observed.outages.load_full(),
+            foreign_routes: Arc::clone(&lock(&self.observed.foreign_routes)),
+            dns_proxies: self.observed.dns_proxies.load_full(),
             starting: Arc::clone(&lock(&self.starting)),
         }
     }
@@ -331,59 +321,10 @@ impl Daemon {
         }
     }
 
-    /// Replaces [`Snapshot::dns_proxies`].
-    pub fn set_dns_proxies(&self, endpoints: BTreeSet<ContainerId>) {
-        if **self.dns_proxies.load() != endpoints {
-            self.dns_proxies.store(Arc::new(endpoints));
-            self.observed_change.notify_one();
-        }
-    }
-
-    /// Records a container's entry in [`Snapshot::foreign_routes`], and forgets the containers that were removed.
-    pub fn set_foreign_routes(&self, container: ContainerId, prefixes: Vec<ipnet::IpNet>) {
-        let mut routes = lock(&self.foreign_routes);
-        if routes.get(&container) == Some(&prefixes) {
-            return;
-        }
-
-        let state = self.state();
-        let routes = Arc::make_mut(&mut routes);
-        routes.retain(|id, _| state.container(id).is_some());
-        routes.insert(container, prefixes);
-        self.observed_change.notify_one();
-    }
-
-    /// Records [`Snapshot::outages`].
-    pub fn set_outages(&self, outages: Outages) {
-        let outages = Arc::new(outages);
-        if self.outages.swap(Arc::clone(&outages)) != outages {
-            self.observed_change.notify_one();
-        }
-    }
-
     /// Records whether a container has set its wire interface down.
     pub fn set_down_inside(&self, endpoint: EndpointId, is_down: bool) {
-        let mut ends = lock(&self.down_inside);
-        if ends.contains(&endpoint) == is_down {
-            return;
-        }
-        let changed = Arc::make_mut(&mut ends);
-        if is_down {
-            changed.insert(endpoint);
-        } else {
-            changed.remove(&endpoint);
-        }
-        drop(ends);
-        self.observed_change.notify_one();
-        self.wake();
-    }
-
-    /// Records [`LanFacts::parent_mtus`].
-    pub fn set_parent_mtus(&self, mtus: BTreeMap<Vni, u32>) {
-        let mut lans = lock(&self.lans);
-        if lans.parent_mtus != mtus {
-            Arc::make_mut(&mut lans).parent_mtus = mtus;
-            self.observed_change.notify_one();
+        if self.observed.set_down_inside(endpoint, is_down) {
+            self.wake();
         }
     }
 
@@ -396,10 +337,7 @@ impl Daemon {
         lease: Option<&Lease>,
     ) {
         if self.dhcp_leases.remember(parent, mac, address, lease) {
-            let mut lans = lock(&self.lans);
-            *lans =
-                Arc::new(LanFacts { parent_mtus: lans.parent_mtus.clone(), leases: self.dhcp_leases.all() });
-            self.observed_change.notify_one();
+            self.observed.update_leases(&self.dhcp_leases);
         }
     }
 
