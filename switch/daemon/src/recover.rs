@@ -108,7 +108,7 @@ pub async fn recover(control: &Control) -> anyhow::Result<()> {
         control.jobs.push((container.id, Part::Interfaces), HostJob::Clean);
     }
 
-    let replaces_maps = control.daemon.fabric.as_ref().is_ok_and(Fabric::replaces_maps);
+    let replaces_maps = control.daemon.fabrics.ebpf.as_ref().is_ok_and(Fabric::replaces_maps);
     control.jobs.settle(if replaces_maps { TAKE_OVER } else { STUCK }).await;
     let daemon = Arc::clone(&control.daemon);
     blocking(move || {

@@ -276,7 +276,7 @@ async fn start_early_keepers(daemon: &Arc<Daemon>, vitals: &Vitals) -> JoinSet<(
     let mut keepers = JoinSet::new();
     let name_servers = name_servers::follow(Arc::clone(daemon));
     keepers.spawn(vitals.clone().watch("the task that tracks the host's DNS servers", name_servers));
-    if let Ok(fabric) = &daemon.fabric {
+    if let Ok(fabric) = &daemon.fabrics.ebpf {
         let paths = nat_policy::follow(Arc::clone(daemon), fabric.nat());
         keepers.spawn(vitals.clone().watch("the task that tracks this host's egress paths", paths));
     }

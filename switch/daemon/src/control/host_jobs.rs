@@ -271,7 +271,7 @@ impl HostWorker {
                 continue;
             };
 
-            let is_back = !is_moved && self.daemon.port_problems.is_moved(port);
+            let is_back = !is_moved && self.daemon.switch_ports.problems.is_moved(port);
             if is_back
                 && container.owner().is_none()
                 && let Some(attach) =
@@ -308,7 +308,7 @@ impl HostWorker {
         match reason.clone() {
             None => port_problems::report(&self.daemon, container, &interface, port, None),
             Some(reason) => {
-                self.daemon.port_problems.clear(port);
+                self.daemon.switch_ports.problems.clear(port);
                 self.note(jobs, &action, false, &reason, waiter.as_ref());
             }
         }

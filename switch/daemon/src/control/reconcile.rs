@@ -141,23 +141,23 @@ pub(super) async fn bring_host(
     daemon.fdb.forget_stale(&stale, &followed.tables);
     followed.stale[0].extend(stale);
 
-    if daemon.fabric.as_ref().is_ok_and(Fabric::request_follow) {
+    if daemon.fabrics.ebpf.as_ref().is_ok_and(Fabric::request_follow) {
         // This may block until running eBPF programs have finished.
         let daemon = Arc::clone(daemon);
         task::spawn_blocking(move || {
-            if let Ok(fabric) = &daemon.fabric {
+            if let Ok(fabric) = &daemon.fabrics.ebpf {
                 fabric.follow(&daemon.dataplane);
             }
         });
     }
 
-    if matches!(daemon.rootless_fabric, Some(Ok(_)))
+    if matches!(daemon.fabrics.rootless, Some(Ok(_)))
         && followed.tables.changed_ports(&before).is_none_or(|ports| !ports.is_empty())
     {
         let daemon = Arc::clone(daemon);
         // The periodic repair retries and reports a failure.
         task::spawn_blocking(move || {
-            if let Some(Ok(fabric)) = &daemon.rootless_fabric {
+            if let Some(Ok(fabric)) = &daemon.fabrics.rootless {
                 _ = fabric.follow(&daemon.dataplane);
             }
         });

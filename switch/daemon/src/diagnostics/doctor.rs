@@ -335,7 +335,7 @@ fn few_descriptors() -> Option<String> {
 
 /// Returns a warning if the fast path is unavailable only because this host lacks a required feature.
 fn slow_path(daemon: &Daemon) -> Option<String> {
-    let reason = daemon.fabric.as_ref().err()?;
+    let reason = daemon.fabrics.ebpf.as_ref().err()?;
     let is_lack = daemon.config.ports == Ports::Auto && !daemon.config.is_of_user;
     is_lack.then(|| format!("all frames are forwarded in userspace, which is slower: {reason}"))
 }

@@ -56,7 +56,7 @@ impl Liveness {
             (Ok(()), _) if namespaces.of(endpoint).has_process().await => Liveness::Running,
             (Ok(()), _) => Liveness::Idle,
             (Err(error), None) if error.is_absence() => {
-                let is_lost = daemon.port_problems.all().contains(&(port, Problem::Lost));
+                let is_lost = daemon.switch_ports.problems.all().contains(&(port, Problem::Lost));
                 let is_veth = daemon.makes_veth() || daemon.veth_port(port).is_some();
                 if is_lost || is_veth { Liveness::Exited } else { Liveness::NotFound }
             }

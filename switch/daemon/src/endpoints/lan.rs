@@ -212,7 +212,7 @@ pub async fn keep(control: Control) {
                 task::spawn(follow_lease(control.clone(), moved));
             }
         }
-        had_lans = has_lans || control.daemon.fabric.as_ref().is_ok_and(Fabric::has_lans);
+        had_lans = has_lans || control.daemon.fabrics.ebpf.as_ref().is_ok_and(Fabric::has_lans);
 
         // Without notifications, a change of a parent is noticed at the next periodic check.
         links = if has_lans { links.or_else(|| netlink::path_changes(|_| true).ok()) } else { None };

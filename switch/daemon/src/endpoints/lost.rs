@@ -76,7 +76,7 @@ pub fn check(control: &Control, last: &mut LastChecked) {
 
     let seen = control.snapshot();
     let settings = control.daemon.settings();
-    let problems = control.daemon.port_problems.all();
+    let problems = control.daemon.switch_ports.problems.all();
     let known: BTreeMap<PortId, _> = if problems.is_empty() {
         BTreeMap::new()
     } else {
@@ -86,7 +86,7 @@ pub fn check(control: &Control, last: &mut LastChecked) {
     for (port, problem) in problems {
         let endpoint = known.get(&port).filter(|endpoint| seen.view().interface(endpoint).is_some());
         let Some(endpoint) = endpoint else {
-            control.daemon.port_problems.clear(port);
+            control.daemon.switch_ports.problems.clear(port);
             continue;
         };
 

@@ -108,7 +108,8 @@ fn public_ports(daemon: &Daemon) -> Ports {
         container.ports.iter().for_each(|port| add(port, &container.name));
     }
     for (lease, _) in seen.shared.services().filter(|(lease, _)| Some(lease.node) != seen.node) {
-        let sockets = daemon.published.open(&lease.container).into_iter().flat_map(|open| open.sockets);
+        let sockets =
+            daemon.host_ports.published.open(&lease.container).into_iter().flat_map(|open| open.sockets);
         sockets.for_each(|bound| add(&bound.port, &lease.container_name));
     }
     ports

@@ -113,7 +113,7 @@ pub fn create(
     // Report the original error, not a cleanup failure.
     match veth {
         Some(ports) => drop(ports.detach(new.port, is_kept, &daemon.dataplane)),
-        None if is_kept => daemon.dead_taps.keep(new.port, tap),
+        None if is_kept => daemon.switch_ports.dead_taps.keep(new.port, tap),
         None => drop(tap.delete()),
     }
     Err(error.into())
@@ -154,7 +154,7 @@ fn create_or_take_over(
 ) -> Result<Tap, InterfaceError> {
     remove_foreign_pair(daemon, attach, &[namespace])?;
 
-    let is_dead = daemon.dead_taps.has(attach.port);
+    let is_dead = daemon.switch_ports.dead_taps.has(attach.port);
     let config = TapConfig { must_be_new: config.must_be_new && !is_dead, ..config };
     let links = if config.must_be_new { Vec::new() } else { netlink::links(namespace)? };
     let found = if config.must_be_new { None } else { identity::find(daemon, &links, &Wanted::of(attach)) };

@@ -100,7 +100,7 @@ impl Lans {
         let mut now = Known::default();
         let mut wanted = Vec::new();
         for (network, parent) in read_parents(daemon, view) {
-            let fault = match (&daemon.fabric, &parent) {
+            let fault = match (&daemon.fabrics.ebpf, &parent) {
                 (Err(reason), _) => Some(ParentError::NoFastPath(reason.clone())),
                 (_, Ok(parent)) => parent.fault(),
                 (_, Err(error)) => Some(error.clone()),
@@ -121,7 +121,7 @@ impl Lans {
 
         let mut down: BTreeSet<Vni> = now.faults.keys().copied().collect();
         for (network, error) in
-            daemon.fabric.iter().flat_map(|fabric| fabric.set_lans(&wanted, &daemon.dataplane))
+            daemon.fabrics.ebpf.iter().flat_map(|fabric| fabric.set_lans(&wanted, &daemon.dataplane))
         {
             // After other errors, a wire that was connected still carries frames.
             if matches!(error, FabricError::Xdp(_) | FabricError::ParentUnreadable) {

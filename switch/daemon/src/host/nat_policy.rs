@@ -89,7 +89,7 @@ impl Watcher {
             let began = Instant::now();
             let is_firewall_changed = self.is_firewall_changed.swap(false, Ordering::Relaxed);
             let inspect = move |fabric: &Fabric| fabric.inspect_host(is_firewall_changed);
-            self.daemon.blocking(move |daemon| daemon.fabric.iter().for_each(inspect)).await;
+            self.daemon.blocking(move |daemon| daemon.fabrics.ebpf.iter().for_each(inspect)).await;
             let epoch = Some(self.nat.epoch());
             if std::mem::replace(&mut checked_epoch, epoch) != epoch && self.nat.is_open() {
                 self.needs_check.notify_one();

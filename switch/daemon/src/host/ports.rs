@@ -144,7 +144,8 @@ impl Claim<'_> {
     /// Checks that no other container has published or reserved a conflicting port.
     fn check_others(&self, wanted: &PublishedPort) -> Result<(), BindError> {
         let holder = self.state.port_holder(&self.container, wanted).map(|holder| holder.name.clone());
-        let holder = holder.or_else(|| self.daemon.published.reserved_for(&self.container, wanted));
+        let holder =
+            holder.or_else(|| self.daemon.host_ports.published.reserved_for(&self.container, wanted));
         let Some(container) = holder else { return Ok(()) };
         let holder = Holder { container, node: None };
         Err(BindError::Published(Rejected::PortPublished { port: wanted.host_port, holder }))
@@ -202,7 +203,7 @@ pub async fn reserve(
                 sockets.clear();
                 elsewhere.clear();
             }
-            Ok(daemon.published.reserve(container, name, sockets, elsewhere))
+            Ok(daemon.host_ports.published.reserve(container, name, sockets, elsewhere))
         })
         .await
 }
@@ -370,7 +371,8 @@ fn open(daemon: &Daemon, port: &PublishedPort, kept: Option<&PodmanSockets>) -> 
             }
 
             // A listening socket takes its share of the clients of its replicas, and would lose them if it was only a reservation.
-            let has_replica = || daemon.published.has_socket_like(port) || handover::has_socket(port);
+            let has_replica =
+                || daemon.host_ports.published.has_socket_like(port) || handover::has_socket(port);
             if !spare::is_shareable(port) || !has_replica() {
                 socket::listen(&socket, Backlog::MAXALLOWABLE)?;
             }
@@ -432,7 +434,7 @@ pub async fn publish(
         }
 
         spare::set_open(daemon, container, Some(open));
-        if let Some(clients) = daemon.saved_udp_clients.take(container, to) {
+        if let Some(clients) = daemon.host_ports.saved_udp_clients.take(container, to) {
             // Ignore errors here: an unresponsive worker is reported on its next use.
             let _ = daemon.dataplane.restore_udp_clients(to, clients);
         }
@@ -469,7 +471,7 @@ pub fn unchecked_warning(daemon: &Daemon, id: &ContainerId) -> Option<String> {
 pub async fn unpublish(daemon: &Arc<Daemon>, container: ContainerId) {
     daemon
         .blocking(move |daemon| {
-            if let Some(Open { to, .. }) = daemon.published.open(&container) {
+            if let Some(Open { to, .. }) = daemon.host_ports.published.open(&container) {
                 // Ignore errors here: an unresponsive worker is reported on its next use.
                 let _ = daemon.dataplane.publish_ports(to, Vec::new());
                 spare::set_open(daemon, container, None);
@@ -482,7 +484,7 @@ pub async fn unpublish(daemon: &Arc<Daemon>, container: ContainerId) {
 /// Opens a socket for each of a container's published ports that has none yet, and passes all the sockets to the data plane. `to`
 /// is the switch port that receives their traffic.
 fn open_all(daemon: &Daemon, container: ContainerId, to: PortId, ports: &[PublishedPort]) -> Open {
-    let before = daemon.published.open(&container);
+    let before = daemon.host_ports.published.open(&container);
     let seen = daemon.snapshot();
 
     let far = || seen.shared.services().find(|(lease, _)| lease.container == container);
@@ -491,7 +493,7 @@ fn open_all(daemon: &Daemon, container: ContainerId, to: PortId, ports: &[Publis
     let name = name.or_else(|| Some(&far()?.0.container_name)).map(Name::to_string).unwrap_or_default();
     let kept = kept(&container, found.and_then(|container| container.kind.runtime()));
 
-    let mut known = daemon.published.take_reserved(&container);
+    let mut known = daemon.host_ports.published.take_reserved(&container);
     let own = before.as_ref().map_or(&[][..], |open| &open.sockets);
     known.extend_from_slice(own);
 
@@ -615,7 +617,7 @@ pub fn targets(view: View<'_>, attach: &Attach, recovering: bool) -> TargetPorts
 /// Restores the published TCP and UDP ports that forward to the switch port `to`. This is needed because the data plane discards
 /// their sockets when the switch port's interface is detached.
 pub fn publish_again(daemon: &Daemon, to: PortId) {
-    let Some(open) = daemon.published.leading_to(to) else { return };
+    let Some(open) = daemon.host_ports.published.leading_to(to) else { return };
     if let Err(error) = hand_over(&daemon.dataplane, to, &open.sockets) {
         tracing::warn!(error, port = %to, "cannot restore published ports; restart the container that publishes them");
     }
@@ -625,7 +627,7 @@ pub fn publish_again(daemon: &Daemon, to: PortId) {
 pub fn save_udp_clients(daemon: &Daemon) {
     let read = |(id, to)| Some(ContainerClients::new(id, to, daemon.dataplane.udp_clients(to).ok()?));
     // Stop at an unresponsive worker, because each request would wait for its timeout.
-    let all = daemon.published.with_udp_ports().into_iter().map_while(read).collect();
+    let all = daemon.host_ports.published.with_udp_ports().into_iter().map_while(read).collect();
     if let Err(error) = udp_clients::save(&daemon.config.data_dir, all) {
         tracing::warn!(%error, "cannot save the clients of published UDP ports; they may have to send again");
     }
@@ -633,7 +635,7 @@ pub fn save_udp_clients(daemon: &Daemon) {
 
 /// Reports the published ports that could not be opened as a problem of this node, or clears that problem.
 fn report(daemon: &Daemon) {
-    let problems = daemon.published.problems();
+    let problems = daemon.host_ports.published.problems();
     let more = problems.len().saturating_sub(1);
     let more = if more > 0 { format!(" (and {more} more containers)") } else { String::new() };
     let message = problems.first().map(|(first, _)| (Severity::Error, format!("{first}{more}")));

@@ -115,7 +115,7 @@ impl Removals {
         container: &Container,
         mut interfaces: Vec<OldInterface>,
     ) -> Result<(), HostError> {
-        interfaces.retain(|old| !self.daemon.dead_taps.has(old.port));
+        interfaces.retain(|old| !self.daemon.switch_ports.dead_taps.has(old.port));
         if interfaces.is_empty() {
             return Ok(());
         }
@@ -207,7 +207,7 @@ fn withdraw(daemon: &Daemon, old: &OldPorts) -> Vec<Deletion> {
     let mut taps = Vec::new();
     for (port, name) in &old.ports {
         let detached = match daemon.dataplane.detach(*port) {
-            Ok(None) => Ok(daemon.dead_taps.take(*port).map(Device::Tap)),
+            Ok(None) => Ok(daemon.switch_ports.dead_taps.take(*port).map(Device::Tap)),
             detached => detached,
         };
         // Do this after detaching, or a worker could learn new entries from the port's frames.
@@ -224,7 +224,7 @@ fn withdraw(daemon: &Daemon, old: &OldPorts) -> Vec<Deletion> {
 
         let released = match detached {
             Ok(Some(Device::Tap(tap))) if old.is_kept => {
-                daemon.dead_taps.keep(*port, tap);
+                daemon.switch_ports.dead_taps.keep(*port, tap);
                 Ok(())
             }
             Ok(Some(Device::Tap(tap))) => {

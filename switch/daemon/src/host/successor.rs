@@ -66,7 +66,7 @@ fn stop_and_send(daemon: &Daemon) -> anyhow::Result<()> {
 
     let sockets: Vec<_> = sockets.iter().map(|(purpose, socket)| (*purpose, socket.as_fd())).collect();
     let mut taps = daemon.dataplane.persistent_taps();
-    taps.extend(daemon.dead_taps.descriptors());
+    taps.extend(daemon.switch_ports.dead_taps.descriptors());
     taps.extend(handover::take_taps());
     handover::send(&sockets, &taps)
 }
@@ -78,7 +78,7 @@ fn sockets(daemon: &Daemon) -> Vec<(SocketUse, Arc<Listener>)> {
     let of_podman: BTreeSet<_> = of_podman.map(|container| container.id).collect();
 
     let mut sockets = Vec::new();
-    for (container, bound) in daemon.published.all_open() {
+    for (container, bound) in daemon.host_ports.published.all_open() {
         if !of_podman.contains(&container) {
             sockets.push((SocketUse::new(Some(container), &bound.port), bound.socket));
         }
@@ -87,7 +87,7 @@ fn sockets(daemon: &Daemon) -> Vec<(SocketUse, Arc<Listener>)> {
     for (purpose, socket) in handover::take_sockets() {
         sockets.push((purpose, Arc::new(socket)));
     }
-    for spare in lock(&daemon.published.spares).iter() {
+    for spare in lock(&daemon.host_ports.published.spares).iter() {
         sockets.push((SocketUse::new(None, &spare.port), Arc::clone(&spare.socket)));
     }
 

@@ -158,7 +158,7 @@ fn find_parent(
     kind: NetworkKind,
     uses_xdp: bool,
 ) -> Result<Parent, ParentError> {
-    daemon.fabric.as_ref().map_err(|reason| ParentError::NoFastPath(reason.clone()))?;
+    daemon.fabrics.ebpf.as_ref().map_err(|reason| ParentError::NoFastPath(reason.clone()))?;
     let parent = Parent::find(name, kind, uses_xdp)?;
     parent.check_free(&parents(daemon.snapshot().view())).map(|()| parent)
 }

@@ -153,7 +153,7 @@ impl Driver {
 
 fn hints(daemon: &Daemon) -> Hints {
     let totals = daemon.dataplane.totals();
-    let fast = daemon.fabric.as_ref().map_or(0, |fabric| fabric.tunnel_counts().sent_frames);
+    let fast = daemon.fabrics.ebpf.as_ref().map_or(0, |fabric| fabric.tunnel_counts().sent_frames);
     Hints {
         has_leader: daemon.cluster.has_leader(),
         heard: daemon.cluster.heard_nodes(),

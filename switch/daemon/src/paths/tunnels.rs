@@ -156,7 +156,7 @@ impl Tunnels {
         self.mtu.retry();
 
         let is_broken = |daemon: &Daemon| {
-            daemon.fabric.as_ref().is_ok_and(|fabric| fabric.is_tunnel_broken(&daemon.dataplane))
+            daemon.fabrics.ebpf.as_ref().is_ok_and(|fabric| fabric.is_tunnel_broken(&daemon.dataplane))
         };
         if daemon.blocking(is_broken).await {
             tracing::warn!("the VXLAN device was removed; recreating it");
@@ -276,7 +276,7 @@ fn open(vtep: Option<IpAddr>, daemon: &Daemon) -> Result<(), String> {
 /// Creates or removes the kernel's VXLAN device. Returns `true` if that device receives the frames from other hosts, and `false`
 /// if the workers do.
 fn follow_in_kernel(vtep: Option<IpAddr>, daemon: &Daemon) -> bool {
-    let (Ok(fabric), config) = (&daemon.fabric, &daemon.config) else { return false };
+    let (Ok(fabric), config) = (&daemon.fabrics.ebpf, &daemon.config) else { return false };
     if let Err(error) = fabric.close_taps(&daemon.dataplane) {
         tracing::warn!(%error, "cannot remove the TAPs that receive frames from other hosts");
     }

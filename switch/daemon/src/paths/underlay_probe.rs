@@ -318,7 +318,7 @@ async fn send_all(
         sleep(pause).await;
     }
 
-    if !daemon.fabric.as_ref().is_ok_and(Fabric::has_tunnel) {
+    if !daemon.fabrics.ebpf.as_ref().is_ok_and(Fabric::has_tunnel) {
         return all;
     }
     blocking(move || {
@@ -344,7 +344,7 @@ fn send(daemon: &Daemon, probe: Probe, to: IpAddr, lengths: &[u32], flow: u32) -
 
 /// Sends a small probe through the kernel's VXLAN device. Returns whether it was sent.
 fn send_by_device(daemon: &Daemon, probe: Probe, to: IpAddr, flow: u32) -> bool {
-    let Ok(fabric) = &daemon.fabric else { return false };
+    let Ok(fabric) = &daemon.fabrics.ebpf else { return false };
     // The upper bits of the flow hash select the VXLAN device's UDP source port. These values avoid the ports of vswitchd's own
     // sockets.
     let flow_hash = (flow % 8) << 28;

@@ -357,7 +357,7 @@ fn without_leases(seen: &Snapshot, blocked: &[Shown]) -> Vec<Fault> {
 /// the node's problems.
 fn of_waits(daemon: &Daemon, seen: &Snapshot, blocked: Vec<Shown>, reports_address: bool) -> Vec<Fault> {
     // The problem of the area `Ports` names this one, and only counts the others.
-    let first_unpublished = daemon.published.problems().first().map(|(_, container)| *container);
+    let first_unpublished = daemon.host_ports.published.problems().first().map(|(_, container)| *container);
 
     let mut faults = Vec::new();
     for Shown { wanted, reason, .. } in blocked {

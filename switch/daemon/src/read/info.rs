@@ -114,10 +114,10 @@ fn engine_reason(daemon: &Daemon) -> String {
 }
 
 fn ports_reason(daemon: &Daemon) -> String {
-    match (daemon.config.ports, &daemon.fabric) {
+    match (daemon.config.ports, &daemon.fabrics.ebpf) {
         (Ports::Auto, Ok(_)) if !daemon.makes_veth() => NO_OFFLOADS.into(),
         (Ports::Auto, Ok(_)) => "the kernel forwards frames between containers".into(),
-        (Ports::Auto, Err(reason)) => match &daemon.rootless_fabric {
+        (Ports::Auto, Err(reason)) => match &daemon.fabrics.rootless {
             _ if daemon.makes_rootless_veth() => {
                 "without root, overlay networks use TAP, and so do the containers of Docker and Podman except on wires".into()
             }
@@ -130,7 +130,7 @@ fn ports_reason(daemon: &Daemon) -> String {
 
 /// Returns whether outbound connections use kernel NAT or host sockets, and the reason.
 fn gateway(daemon: &Daemon, routes: Vec<String>) -> (&'static str, String) {
-    match (daemon.config.gateway, &daemon.fabric) {
+    match (daemon.config.gateway, &daemon.fabrics.ebpf) {
         (Gateway::Sockets, _) => ("sockets", "unless a network has vswitch.gateway=auto".into()),
         (Gateway::Auto, Err(reason)) => ("sockets", reason.clone()),
         (Gateway::Auto, Ok(fabric)) if !fabric.has_nat() => ("sockets", fabric.why_no_nat()),
@@ -139,7 +139,7 @@ fn gateway(daemon: &Daemon, routes: Vec<String>) -> (&'static str, String) {
 }
 
 fn tunnels(daemon: &Daemon) -> &'static str {
-    match &daemon.fabric {
+    match &daemon.fabrics.ebpf {
         Ok(fabric) if fabric.has_tunnel() => "kernel",
         _ if daemon.dataplane.has_underlay() => "workers",
         _ => "",

@@ -55,7 +55,7 @@ pub fn of_port(daemon: &Daemon, port: PortId, network: &Network) -> Option<Socke
     }
 
     let Some(fabric) = daemon.fabric_of(port) else {
-        return Some(match &daemon.fabric {
+        return Some(match &daemon.fabrics.ebpf {
             _ if tables.guests.contains_key(&port) => SocketReason::Vm,
             _ if daemon.config.is_of_user => SocketReason::OrdinaryUser,
             Ok(_) => SocketReason::Tap,

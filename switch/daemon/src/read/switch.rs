@@ -59,15 +59,15 @@ fn port(daemon: &Daemon, view: View<'_>, endpoint: &Endpoint, interface: &Interf
         _ => "socket",
     };
 
-    let reading = daemon.port_readings.of(interface.port);
-    let problem = match (daemon.port_problems.text(interface.port), counters) {
+    let reading = daemon.switch_ports.readings.of(interface.port);
+    let problem = match (daemon.switch_ports.problems.text(interface.port), counters) {
         (Some(problem), _) => Some(problem.to_owned()),
         (None, None) => Some(creation_failure(daemon, Wanted::Interface(container.id, interface.port))),
         (None, Some(_)) => reading.is_down.then(|| IS_DOWN.to_owned()),
     };
 
     let socket_reason = socket_reasons::of_port(daemon, interface.port, network);
-    let unpublished = || daemon.published.leading_to(interface.port).and_then(|open| open.problem);
+    let unpublished = || daemon.host_ports.published.leading_to(interface.port).and_then(|open| open.problem);
     let sockets = container.kind.sockets();
     let device = sockets.map_or("tap", |sockets| sockets.protocol.name());
     let is_unplugged = sockets.is_some() && !vm::is_running(daemon, interface.port);
@@ -158,7 +158,7 @@ pub fn stats(daemon: &Daemon) -> Stats {
         traffic.tx_bytes += fast.received_bytes;
     }
 
-    if let Ok(fabric) = &daemon.fabric {
+    if let Ok(fabric) = &daemon.fabrics.ebpf {
         let fast = fabric.tunnel_counts();
         tunnel.tx_datagrams += fast.sent_frames;
         tunnel.tx_bytes += fast.sent_bytes;
@@ -190,7 +190,7 @@ pub fn stats(daemon: &Daemon) -> Stats {
 /// Refreshes the state of all port interfaces, including the kernel's queue overflow counters.
 pub fn read_interfaces(daemon: &Daemon, view: View<'_>) {
     let ports = connected(view).map(|(_, interface)| (interface.port, interface.mac));
-    daemon.port_readings.read(daemon, &ports.collect());
+    daemon.switch_ports.readings.read(daemon, &ports.collect());
 }
 
 /// Adds `lost_frames` to a switch port's `rx_dropped` counter. These frames were lost before a worker could read them.
@@ -253,8 +253,8 @@ fn resident_kib() -> u64 {
 /// Returns the number of dropped frames for each reason since the daemon started.
 pub fn drop_totals(daemon: &Daemon) -> impl Iterator<Item = (DropReason, u64)> + use<> {
     let totals = daemon.dataplane.totals();
-    let lost = daemon.port_readings.lost_frames();
-    let oversized = daemon.port_readings.oversized_frames();
+    let lost = daemon.switch_ports.readings.lost_frames();
+    let oversized = daemon.switch_ports.readings.oversized_frames();
     DropReason::ALL.iter().map(move |&reason| match reason {
         DropReason::QueueFull => (reason, totals.dropped(reason) + lost),
         DropReason::Oversized => (reason, totals.dropped(reason) + oversized),

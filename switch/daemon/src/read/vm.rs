@@ -106,7 +106,7 @@ pub fn mistakes(daemon: &Daemon, view: View<'_>) -> Vec<String> {
 /// Suggests `--ports tap` if the kernel's VXLAN device slows down this host's guests, and nothing else here needs the fast path. This is
 /// no [fault](super::faults). Blocks briefly.
 pub fn ports_advice(daemon: &Daemon, view: View<'_>) -> Option<String> {
-    let fabric = daemon.fabric.as_ref().ok()?;
+    let fabric = daemon.fabrics.ebpf.as_ref().ok()?;
     if daemon.config.ports == Ports::Tap || !fabric.has_tunnel() {
         return None;
     }

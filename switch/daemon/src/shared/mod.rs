@@ -85,10 +85,7 @@ pub struct Daemon {
     pub config: Config,
     pub dataplane: Dataplane,
     pub fdb: Arc<Fdb>,
-    /// The fast path, or the reason why it is unavailable.
-    pub fabric: Result<Fabric, String>,
-    /// The fast path of a rootless daemon, or the reason why it is unavailable. It is `None` if the daemon does not need one.
-    pub rootless_fabric: Option<Result<RootlessFabric, String>>,
+    pub fabrics: Fabrics,
     pub feed: Feed,
     pub cluster: ClusterHandle,
     pub started_at: Instant,
@@ -102,15 +99,11 @@ pub struct Daemon {
     /// The IDs that may be in the [`lease_file`]. The lock is held while the file is written.
     pub stored_leases: Mutex<BTreeSet<EndpointId>>,
     pub dhcp_leases: DhcpLeases,
-    pub dead_taps: DeadTaps,
     pub overlay_subnets: OverlaySubnets,
-    pub port_problems: PortProblems,
-    pub published: Arc<Published>,
-    pub blocked_ports: BlockedPorts,
+    pub switch_ports: SwitchPorts,
+    pub host_ports: HostPorts,
     pub docker_host: DockerHost,
-    pub saved_udp_clients: SavedClients,
     pub impairment_files: ImpairmentFiles,
-    pub port_readings: PortReadings,
     pub restarts: Restarts,
     pub waits: Waits,
     pub launches: Launches,
@@ -124,6 +117,29 @@ pub struct Daemon {
     shims: Mutex<HashMap<ContainerId, Arc<Shim>>>,
     settings: ArcSwap<Settings>,
     host_addresses: ArcSwap<Surroundings>,
+}
+
+/// The namespaces in which the kernel forwards frames. At most one of them is in use.
+pub struct Fabrics {
+    /// The fast path, or the reason why it is unavailable.
+    pub ebpf: Result<Fabric, String>,
+    /// The fast path of a rootless daemon, or the reason why it is unavailable. It is `None` if the daemon does not need one.
+    pub rootless: Option<Result<RootlessFabric, String>>,
+}
+
+/// What the daemon knows about its switch ports beyond the state.
+#[derive(Default)]
+pub struct SwitchPorts {
+    pub problems: PortProblems,
+    pub readings: PortReadings,
+    pub dead_taps: DeadTaps,
+}
+
+/// The host's TCP and UDP ports that containers publish.
+pub struct HostPorts {
+    pub published: Arc<Published>,
+    pub blocked: BlockedPorts,
+    pub saved_udp_clients: SavedClients,
 }
 
 impl Daemon {
@@ -145,18 +161,20 @@ impl Daemon {
 
         Daemon {
             dhcp_leases,
-            dead_taps: DeadTaps::default(),
             overlay_subnets: OverlaySubnets::load(&config.data_dir),
-            blocked_ports: BlockedPorts::load(&config.data_dir),
+            switch_ports: SwitchPorts::default(),
+            host_ports: HostPorts {
+                published: Arc::default(),
+                blocked: BlockedPorts::load(&config.data_dir),
+                saved_udp_clients: SavedClients::load(&config.data_dir),
+            },
             docker_host: DockerHost::load(&config.data_dir, &state, shared.as_deref()),
-            saved_udp_clients: SavedClients::load(&config.data_dir),
             impairment_files: ImpairmentFiles::new(&config.data_dir),
             disk: Disk::new(&config.data_dir, Arc::clone(cluster.problems())),
             config,
             dataplane,
             fdb,
-            fabric,
-            rootless_fabric,
+            fabrics: Fabrics { ebpf: fabric, rootless: rootless_fabric },
             feed: Feed::new(now_ms()),
             problems: Arc::clone(cluster.problems()),
             cluster,
@@ -166,9 +184,6 @@ impl Daemon {
             peers: Peers::new(&lost_nodes),
             allocator: Allocator::new(&state, &stored_leases),
             stored_leases: Mutex::new(stored_leases),
-            port_problems: PortProblems::default(),
-            published: Arc::default(),
-            port_readings: PortReadings::default(),
             restarts: Restarts::default(),
             waits: Waits::default(),
             launches: Launches::default(),
@@ -186,13 +201,13 @@ impl Daemon {
 
     /// Returns the fabric if it has eBPF programs and the port's interface is connected to it.
     pub fn fabric_of(&self, port: PortId) -> Option<&Fabric> {
-        self.fabric.as_ref().ok().filter(|fabric| fabric.pairs.has(port))
+        self.fabrics.ebpf.as_ref().ok().filter(|fabric| fabric.pairs.has(port))
     }
 
     /// Returns the manager of the veth ports, or `None` if all ports are TAPs or virtual machines.
     pub fn veth_ports(&self) -> Option<VethPorts<'_>> {
-        let rules = || self.rootless_fabric.as_ref()?.as_ref().ok().map(VethPorts::Rules);
-        self.fabric.as_ref().ok().map(VethPorts::Programs).or_else(rules)
+        let rules = || self.fabrics.rootless.as_ref()?.as_ref().ok().map(VethPorts::Rules);
+        self.fabrics.ebpf.as_ref().ok().map(VethPorts::Programs).or_else(rules)
     }
 
     /// Returns the manager of the veth ports if `port` is one of them.
@@ -215,12 +230,12 @@ impl Daemon {
 
     /// Returns whether the containers of all networks get veth interfaces instead of TAPs.
     pub fn makes_veth(&self) -> bool {
-        self.config.may_have_veth() && self.fabric.is_ok()
+        self.config.may_have_veth() && self.fabrics.ebpf.is_ok()
     }
 
     /// Returns whether this daemon is rootless, and gives veth interfaces to [some containers](Daemon::makes_veth_for).
     pub fn makes_rootless_veth(&self) -> bool {
-        self.config.may_have_veth() && matches!(self.rootless_fabric, Some(Ok(_)))
+        self.config.may_have_veth() && matches!(self.fabrics.rootless, Some(Ok(_)))
     }
 
     /// Returns whether a new interface is a veth pair. `is_nested` is [`NetNs::is_nested`] for the container's namespace.

@@ -45,13 +45,13 @@ impl PortProblems {
 pub fn report(daemon: &Daemon, container: &Container, interface: &str, port: PortId, found: Option<Problem>) {
     let name = container.name.as_str();
     let Some(problem) = found else {
-        if daemon.port_problems.clear(port).is_some() {
+        if daemon.switch_ports.problems.clear(port).is_some() {
             tracing::info!(container = name, interface, "the interface has been restored");
         }
         return;
     };
 
-    if !daemon.port_problems.set(port, problem) {
+    if !daemon.switch_ports.problems.set(port, problem) {
         return;
     }
 

@@ -18,7 +18,7 @@ pub async fn too_large(daemon: &Daemon, host: &Host) -> Vec<String> {
     let mut lines = Vec::new();
     for endpoint in seen.local.endpoints() {
         let Some(port) = endpoint.interface.as_ref().map(|interface| interface.port) else { continue };
-        let reading = daemon.port_readings.of(port);
+        let reading = daemon.switch_ports.readings.of(port);
         let container = seen.local.container(&endpoint.container).filter(|_| reading.oversized_frames > 0);
         let Some(container) = container else { continue };
 

@@ -324,7 +324,7 @@ impl<'a> Steps<'a> {
                 PortPath::Slow(SlowReason::Encrypted)
             }
             (Some(Found::Registered(_) | Found::OtherEnd), Outcome::Tunneled(_)) => {
-                let has_device = self.daemon.fabric.as_ref().is_ok_and(Fabric::has_tunnel);
+                let has_device = self.daemon.fabrics.ebpf.as_ref().is_ok_and(Fabric::has_tunnel);
                 if has_device { PortPath::Fast } else { PortPath::Slow(SlowReason::UserspaceTunnel) }
             }
             (_, Outcome::Forwarded(to, Service::Tcp(_) | Service::Udp(_)))

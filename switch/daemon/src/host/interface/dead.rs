@@ -25,7 +25,7 @@ pub fn reopen(daemon: &Daemon, ns: &NetNs, wanted: &Wanted) -> Result<(), Interf
     let links = netlink::links(ns)?;
     match identity::find(daemon, &links, wanted) {
         Some(link) if link.is_tap && link.is_ours => {
-            daemon.dead_taps.keep(wanted.port, open_tap(ns, &link.name, tap_config(daemon))?);
+            daemon.switch_ports.dead_taps.keep(wanted.port, open_tap(ns, &link.name, tap_config(daemon))?);
             Ok(())
         }
         Some(link) if link.is_ours => Ok(()),
@@ -81,14 +81,14 @@ fn create_for_host(daemon: &Daemon, ns: &NetNs, wanted: &Wanted) -> Result<(), I
         drop(tap.delete());
         return Err(error.into());
     }
-    daemon.dead_taps.keep(wanted.port, tap);
+    daemon.switch_ports.dead_taps.keep(wanted.port, tap);
     Ok(())
 }
 
 /// Takes the open TAP of a port's dead interface, without the frames that have waited in it. Returns `None` if there is none, or if the
 /// user has deleted it.
 pub(super) fn take_tap(daemon: &Daemon, port: PortId, has_carrier: bool) -> Option<Tap> {
-    let tap = daemon.dead_taps.take(port)?;
+    let tap = daemon.switch_ports.dead_taps.take(port)?;
     tap.set_carrier(has_carrier).ok()?;
     tap.discard_frames(netlink::TX_QUEUE_FRAMES);
     Some(tap)

@@ -87,7 +87,7 @@ impl WireEnds {
             let daemon = Arc::clone(&self.daemon);
             let open = move |ns: &NetNs, link: &Link| {
                 let watch = LinkWatch::open(ns, link.index).ok()?;
-                let fabric = daemon.fabric.as_ref().ok();
+                let fabric = daemon.fabrics.ebpf.as_ref().ok();
                 let direct = fabric.and_then(|fabric| fabric.watch_wire_end(port, &watch, link.index));
                 Some((watch, direct, ns.id()))
             };

@@ -33,7 +33,7 @@ pub struct LanSocket {
 impl LanSocket {
     /// Opens a socket at a network's LAN port, if this host has that port. This blocks briefly, and so does closing it.
     pub fn at_port(daemon: &Daemon, network: Vni) -> Option<LanSocket> {
-        let (namespace, interfaces) = daemon.fabric.as_ref().ok()?.lan_interfaces(network)?;
+        let (namespace, interfaces) = daemon.fabrics.ebpf.as_ref().ok()?.lan_interfaces(network)?;
         let socket = LanSocket::open(namespace, interfaces.tap, interfaces.host_end);
         socket.inspect_err(|error| tracing::warn!(%error, "cannot open a socket for ARP and DHCP")).ok()
     }

@@ -17,13 +17,13 @@ use crate::shared::{Daemon, error};
 /// Blocks each of a remote container's ports that another program is listening on. A failure to bind would not reveal every such
 /// program, because one that sets `SO_REUSEPORT` would share its clients with the container.
 pub fn block_used(daemon: &Daemon, ports: &[PublishedPort]) {
-    let already_open = daemon.published.cluster_ports();
+    let already_open = daemon.host_ports.published.cluster_ports();
     let mut sockets = BTreeMap::new();
     for port in ports {
         let protocol = port.protocol;
         let number = port.host_port;
         if already_open.contains(&(protocol, number))
-            || daemon.blocked_ports.holder(protocol, number).is_some()
+            || daemon.host_ports.blocked.holder(protocol, number).is_some()
         {
             continue;
         }
@@ -31,11 +31,11 @@ pub fn block_used(daemon: &Daemon, ports: &[PublishedPort]) {
         if let Some(holder) =
             find_holder(daemon, port, sockets.entry(protocol).or_insert_with(|| listeners(protocol)))
         {
-            daemon.blocked_ports.block(protocol, number, holder);
+            daemon.host_ports.blocked.block(protocol, number, holder);
         }
     }
 
-    if let Err(error) = daemon.blocked_ports.save() {
+    if let Err(error) = daemon.host_ports.blocked.save() {
         tracing::warn!(%error, "cannot store the list of blocked ports; will retry");
     }
 }
@@ -60,7 +60,7 @@ fn find_holder(daemon: &Daemon, port: &PublishedPort, listeners: &[(u16, String)
 
 /// Returns the reason why this node does not open a port, if the port is blocked.
 pub fn blocked_reason(daemon: &Daemon, port: &PublishedPort) -> Option<String> {
-    let holder = daemon.blocked_ports.holder(port.protocol, port.host_port)?;
+    let holder = daemon.host_ports.blocked.holder(port.protocol, port.host_port)?;
     let port = format!("{}/{}", port.host_port, port.protocol);
     Some(format!(
         "port {port} is blocked, because {holder} was using it: publish another port, or free this one and run `vswitchctl port \
@@ -98,7 +98,7 @@ fn cluster_port(protocol: Protocol, host_port: u16) -> PublishedPort {
 /// # Errors
 /// Fails if the port is not blocked, or is still in use.
 pub fn retry(daemon: &Daemon, protocol: Protocol, number: u16) -> Result<(), Error> {
-    let Some(before) = daemon.blocked_ports.holder(protocol, number) else {
+    let Some(before) = daemon.host_ports.blocked.holder(protocol, number) else {
         let message = format!(
             "port {number}/{protocol} is not blocked on this node: `vswitchctl cluster health` names the node"
         );
@@ -110,9 +110,9 @@ pub fn retry(daemon: &Daemon, protocol: Protocol, number: u16) -> Result<(), Err
         return Err(error(ErrorKind::Conflict, message));
     }
 
-    daemon.blocked_ports.unblock(protocol, number);
-    if let Err(failure) = daemon.blocked_ports.save() {
-        daemon.blocked_ports.block(protocol, number, before);
+    daemon.host_ports.blocked.unblock(protocol, number);
+    if let Err(failure) = daemon.host_ports.blocked.save() {
+        daemon.host_ports.blocked.block(protocol, number, before);
         return Err(error(ErrorKind::Failed, format!("cannot store the list of blocked ports: {failure}")));
     }
 

@@ -21,15 +21,16 @@ pub(super) fn is_shareable(port: &PublishedPort) -> bool {
 
 /// Records a container's sockets. Those that it no longer has become spares, and the spares of ports without replicas are closed.
 pub(super) fn set_open(daemon: &Daemon, container: ContainerId, open: Option<Open>) {
-    let mut spares = lock(&daemon.published.spares);
+    let mut spares = lock(&daemon.host_ports.published.spares);
     let kept = open.as_ref().map_or(&[][..], |open| &open.sockets);
-    let mut released = daemon.published.open(&container).map(|open| open.sockets).unwrap_or_default();
+    let mut released =
+        daemon.host_ports.published.open(&container).map(|open| open.sockets).unwrap_or_default();
     released.retain(|old| {
         is_shareable(&old.port) && kept.iter().all(|new| !Arc::ptr_eq(&new.socket, &old.socket))
     });
 
-    daemon.published.set_open(container, open);
-    let is_served = |spare: &BoundPort| daemon.published.has_socket_like(&spare.port);
+    daemon.host_ports.published.set_open(container, open);
+    let is_served = |spare: &BoundPort| daemon.host_ports.published.has_socket_like(&spare.port);
     let before = spares.len();
     spares.retain(is_served);
     released.retain(is_served);
@@ -42,7 +43,7 @@ pub(super) fn set_open(daemon: &Daemon, container: ContainerId, open: Option<Ope
 
 /// Takes a spare socket for a new replica.
 pub(super) fn take(daemon: &Daemon, port: &PublishedPort) -> Option<BoundPort> {
-    let mut spares = lock(&daemon.published.spares);
+    let mut spares = lock(&daemon.host_ports.published.spares);
     let at = spares.iter().position(|spare| is_shareable(port) && spare.port.host() == port.host())?;
     let BoundPort { socket, .. } = spares.swap_remove(at);
     hand_over(daemon, &spares);
@@ -51,7 +52,7 @@ pub(super) fn take(daemon: &Daemon, port: &PublishedPort) -> Option<BoundPort> {
 
 /// Turns the previous daemon's unclaimed sockets into spares if their ports still have replicas, and closes the others.
 pub fn adopt_inherited(daemon: &Daemon) {
-    let mut spares = lock(&daemon.published.spares);
+    let mut spares = lock(&daemon.host_ports.published.spares);
     let before = spares.len();
     for (SocketUse { protocol, mode, address, .. }, socket) in handover::take_sockets() {
         let port = PublishedPort {
@@ -62,7 +63,7 @@ pub fn adopt_inherited(daemon: &Daemon) {
             mode,
             nodes: Vec::new(),
         };
-        if is_shareable(&port) && daemon.published.has_socket_like(&port) {
+        if is_shareable(&port) && daemon.host_ports.published.has_socket_like(&port) {
             spares.push(BoundPort { port, socket: Arc::new(socket) });
         }
     }

@@ -23,7 +23,7 @@ pub fn ready(daemon: &Daemon, view: View<'_>) -> Vec<EndpointId> {
 /// Returns the endpoints in overlay networks that the state lists although their interfaces do not exist. After a reboot, the endpoints
 /// of another runtime stay in the state until that runtime removes them. Blocks briefly.
 pub fn without_interface(daemon: &Daemon, view: View<'_>) -> impl Iterator<Item = EndpointId> + use<> {
-    let problems = daemon.port_problems.all();
+    let problems = daemon.switch_ports.problems.all();
     let daemon_started_at_ms = now_ms().saturating_sub(daemon.started_at.elapsed().as_millis() as u64);
 
     let mut missing = Vec::new();
