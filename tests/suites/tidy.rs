@@ -107,7 +107,7 @@ fn circles(source: &Source) -> Vec<String> {
 
 /// Finds imports against the order of the table in `worker.rs`.
 fn worker_layers(source: &Source) -> Vec<String> {
-    if !source.path.starts_with("switch/dataplane/src/worker/") || source.module()[1] == "tests" {
+    if !source.path.starts_with("switch/dataplane/src/worker/") {
         return Vec::new();
     }
 
