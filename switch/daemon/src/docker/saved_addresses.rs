@@ -40,7 +40,7 @@ mod tests {
 
     #[test]
     fn the_stored_format_is_read_and_written() {
-        let golden = include_str!("../../../../../tests/golden/docker-addresses.json");
+        let golden = include_str!("../../../../tests/golden/docker-addresses.json");
         let old = tempfile::tempdir().unwrap();
         fs::write(old.path().join(FILE), golden).unwrap();
 
