@@ -1,25 +1,24 @@
 use super::*;
 
-/// The topology of two hosts, in the JSON of a different version. `web` spans both hosts, and their `bridge` networks have the
-/// same ID.
+/// The topology of two hosts. `web` spans both hosts, and their `bridge` networks have the same ID.
 const TOPOLOGY: &str = r#"{
     "networks": [
-        {"id": "ID2", "name": "web", "driver": "overlay", "subnets": ["10.0.0.0/24"], "remotes": ["198.51.100.7"]},
-        {"id": "ID3", "name": "unused", "driver": "overlay", "subnets": []}
+        {"id": "ID2", "name": "web", "encrypted": false, "driver": "overlay", "subnets": ["10.0.0.0/24"], "remotes": ["198.51.100.7"]},
+        {"id": "ID3", "name": "unused", "encrypted": false, "driver": "overlay", "subnets": []}
     ],
     "hosts": [
-        {"name": "h1", "vtep": "192.0.2.1",
-         "networks": [{"id": "ID1", "name": "bridge", "driver": "bridge", "subnets": ["172.17.0.0/16"]}],
+        {"name": "h1", "vtep": "192.0.2.1", "unlisted": 0,
+         "networks": [{"id": "ID1", "name": "bridge", "encrypted": false, "driver": "bridge", "subnets": ["172.17.0.0/16"]}],
          "containers": [
-            {"name": "c10", "interfaces": [{"network": "ID1", "name": "eth0", "ipv4": "172.17.0.2", "ipv6": null}]},
-            {"name": "c9", "interfaces": [
+            {"name": "c10", "is_host": false, "interfaces": [{"network": "ID1", "name": "eth0", "ipv4": "172.17.0.2", "ipv6": null}]},
+            {"name": "c9", "is_host": false, "interfaces": [
                 {"network": "ID2", "name": "eth0", "ipv4": "10.0.0.2", "ipv6": "fd00::2"},
                 {"network": "ID9", "name": "eth1", "ipv4": null, "ipv6": null}]},
-            {"name": "side", "network_of": "c9", "interfaces": []},
+            {"name": "side", "is_host": false, "network_of": "c9", "interfaces": []},
             {"name": "h1", "is_host": true, "interfaces": []}]},
         {"name": "h2", "vtep": "192.0.2.2", "unlisted": 7, "problem": "it is slow",
-         "networks": [{"id": "ID1", "name": "bridge", "driver": "bridge", "subnets": ["172.17.0.0/16"]}],
-         "containers": [{"name": "c", "interfaces": [{"network": "ID2", "name": "", "ipv4": "10.0.0.3", "ipv6": null}]}]}
+         "networks": [{"id": "ID1", "name": "bridge", "encrypted": false, "driver": "bridge", "subnets": ["172.17.0.0/16"]}],
+         "containers": [{"name": "c", "is_host": false, "interfaces": [{"network": "ID2", "name": "", "ipv4": "10.0.0.3", "ipv6": null}]}]}
     ]
 }"#;
 
