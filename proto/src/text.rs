@@ -9,9 +9,6 @@
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// Maximum length in characters of a word for which [`nearest`] suggests a correction.
-const MISSPELT_CHARS_MAX: usize = 64;
-
 /// Base code point for escaped bytes. A byte from 0x80 to 0xFF is encoded as this value plus the byte.
 const BYTE_ZERO: u32 = 0xef00;
 
@@ -74,56 +71,11 @@ pub fn natural_key(text: &str) -> (Vec<u8>, String) {
     (key, text.into())
 }
 
-/// Returns the candidate that is closest to a misspelled word, provided that at most a third of the longer word's letters differ.
-/// Swapping two adjacent letters counts as one difference. Case is ignored.
-pub fn nearest<'a>(word: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    let word: Vec<char> = word.chars().take(MISSPELT_CHARS_MAX + 1).collect();
-    if word.len() > MISSPELT_CHARS_MAX {
-        return None;
-    }
-    let rated = candidates.into_iter().filter_map(|candidate| {
-        let letters: Vec<char> = candidate.chars().take(MISSPELT_CHARS_MAX + 1).collect();
-        let wrong_max = word.len().max(letters.len()) / 3;
-        // The edit distance is at least the difference in length.
-        let may_be_near = letters.len().abs_diff(word.len()) <= wrong_max;
-        let wrong = may_be_near.then(|| wrong_letters(&word, &letters))?;
-        (wrong <= wrong_max).then_some((wrong, candidate))
-    });
-    rated.min_by_key(|(wrong, _)| *wrong).map(|(_, candidate)| candidate)
-}
-
-/// Returns the optimal string alignment distance: the minimum number of insertions, deletions, substitutions and swaps of
-/// adjacent letters.
-fn wrong_letters(typed: &[char], meant: &[char]) -> usize {
-    let is_same = |t: usize, m: usize| typed[t].eq_ignore_ascii_case(&meant[m]);
-
-    // The previous two rows of the distance table.
-    let mut last: Vec<usize> = (0..=meant.len()).collect();
-    let mut before: Vec<usize> = Vec::new();
-    for t in 0..typed.len() {
-        let mut row = Vec::with_capacity(last.len());
-        row.push(t + 1);
-        for m in 0..meant.len() {
-            let replaced = last[m] + usize::from(!is_same(t, m));
-            let mut least = replaced.min(last[m + 1] + 1).min(row[m] + 1);
-            if t > 0 && m > 0 && is_same(t, m - 1) && is_same(t - 1, m) {
-                least = least.min(before[m - 1] + 1);
-            }
-            row.push(least);
-        }
-
-        before = core::mem::replace(&mut last, row);
-    }
-
-    last[meant.len()]
-}
-
+/// The error of [`decode`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum NotText {
-    #[error("line {0} is not UTF-8; save the file as UTF-8")]
-    NotUtf8(usize),
-    #[error("the file contains invalid UTF-16; save it as UTF-8")]
-    BadUtf16,
+#[error("line {line} is not UTF-8; save the file as UTF-8")]
+pub struct NotText {
+    line: usize,
 }
 
 /// Decodes a text file. Accepts UTF-8 with or without a byte-order mark, and UTF-16 with a byte-order mark, which Windows
@@ -132,28 +84,13 @@ pub enum NotText {
 /// # Errors
 /// Fails if the file is not valid in either encoding.
 pub fn decode(file: &[u8]) -> Result<String, NotText> {
-    match file {
-        [0xef, 0xbb, 0xbf, utf8 @ ..] => decode_utf8(utf8),
-        [0xff, 0xfe, utf16 @ ..] => decode_utf16(utf16, u16::from_le_bytes),
-        [0xfe, 0xff, utf16 @ ..] => decode_utf16(utf16, u16::from_be_bytes),
-        utf8 => decode_utf8(utf8),
+    let (text, _, is_invalid) = encoding_rs::UTF_8.decode(file);
+    if is_invalid {
+        let valid = text.chars().take_while(|c| *c != char::REPLACEMENT_CHARACTER);
+        return Err(NotText { line: 1 + valid.filter(|c| *c == '\n').count() });
     }
-}
 
-fn decode_utf8(file: &[u8]) -> Result<String, NotText> {
-    match core::str::from_utf8(file) {
-        Ok(text) => Ok(text.into()),
-        Err(error) => {
-            let before = &file[..error.valid_up_to()];
-            Err(NotText::NotUtf8(1 + before.iter().filter(|byte| **byte == b'\n').count()))
-        }
-    }
-}
-
-fn decode_utf16(file: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, NotText> {
-    let (units, rest) = file.as_chunks();
-    let text = char::decode_utf16(units.iter().map(|bytes| unit(*bytes))).collect::<Result<String, _>>();
-    text.ok().filter(|_| rest.is_empty()).ok_or(NotText::BadUtf16)
+    Ok(text.into_owned())
 }
 
 #[cfg(test)]
@@ -187,31 +124,6 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_near_is_suggested() {
-        let names = ["network", "run", "rm", "ps", "logs", "container1", "web"];
-        for (word, expected) in [
-            ("netwrok", Some("network")),
-            ("nwtork", Some("network")),
-            ("rnu", Some("run")),
-            ("lgos", Some("logs")),
-            ("pss", Some("ps")),
-            ("lo", None),
-            ("we", Some("web")),
-            ("WEB", Some("web")),
-            ("container2", Some("container1")),
-            ("cont", None),
-            ("db", None),
-            ("sp", None),
-            ("nett", None),
-            ("", None),
-        ] {
-            assert_eq!(nearest(word, names), expected, "{word}");
-        }
-        assert_eq!(nearest(&"a".repeat(1000), [&*"a".repeat(999)]), None, "the work has a bound");
-        assert_eq!(nearest("webb", ["wxbc", "web"]), Some("web"), "the nearest one");
-    }
-
-    #[test]
     fn files_are_read_as_windows_saves_them() {
         for file in [
             &b"t\xc3\xb6k\r\n"[..],
@@ -222,9 +134,9 @@ mod tests {
             assert_eq!(decode(file).as_deref(), Ok("tök\r\n"), "{file:?}");
         }
         assert_eq!(decode(b""), Ok(String::new()));
-        assert_eq!(decode(b"a\nb\xe9\n"), Err(NotText::NotUtf8(2)));
+        assert_eq!(decode(b"a\nb\xe9\n"), Err(NotText { line: 2 }));
         for file in [&b"\xff\xfet"[..], b"\xff\xfe\0\xd8"] {
-            assert_eq!(decode(file), Err(NotText::BadUtf16));
+            assert_eq!(decode(file), Err(NotText { line: 1 }));
         }
     }
 }

@@ -32,6 +32,8 @@ const ROOMS: &[&str] = &[
     "fabric",
     "shared",
     "host",
+    "paths",
+    "dns",
     "control",
     "endpoints",
     "cluster",
@@ -41,7 +43,7 @@ const ROOMS: &[&str] = &[
     "diagnostics",
     "admission",
     "http",
-    "orchestrators",
+    "docker",
 ];
 
 /// The only crate with `unsafe`.
@@ -105,7 +107,7 @@ fn circles(source: &Source) -> Vec<String> {
 
 /// Finds imports against the order of the table in `worker.rs`.
 fn worker_layers(source: &Source) -> Vec<String> {
-    if !source.path.starts_with("switch/dataplane/src/worker/") || source.module()[1] == "tests" {
+    if !source.path.starts_with("switch/dataplane/src/worker/") {
         return Vec::new();
     }
 

@@ -10,8 +10,8 @@ use tokio::time::MissedTickBehavior;
 use crate::containers::lifecycle::{Event, check_namespaces_again, notify};
 use crate::control::reconcile::{self, follow_cluster};
 use crate::control::{Control, ControlEvent};
+use crate::docker::{Docker, ask_engine};
 use crate::endpoints::lost::{self, port_died};
-use crate::orchestrators::docker::{Docker, ask_engine};
 use vswitch_datapath::gateway::guest::ADVERTISEMENT_INTERVAL;
 use vswitch_sys::task;
 
@@ -48,7 +48,7 @@ pub async fn run(control: Control, docker: Docker, mut queue: mpsc::Receiver<Con
             }
             _ = advertisements.tick() => advertise_routers(&control),
             Ok(()) = cluster.changed(), if !is_due => is_due = true,
-            () = control.daemon.observed_change.notified(), if !is_due => is_due = true,
+            () = control.daemon.observed.changed.notified(), if !is_due => is_due = true,
             () = tokio::time::sleep_until(due), if is_due => {
                 cluster.mark_unchanged();
                 follow_cluster(&control).await;

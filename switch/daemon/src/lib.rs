@@ -7,13 +7,15 @@
 //! | --- | --- |
 //! | [`program`] | parses the arguments and selects what to run |
 //! | [`serve`], `events`, `recover`, `journal` | startup, shutdown, logging and the control loop |
-//! | `http`, [`orchestrators`] | external requests, each mapped to a call into the layers below |
+//! | `http`, [`docker`] | external requests, each mapped to a call into the layers below |
 //! | `admission` | which clients may connect, and how many |
 //! | `diagnostics` | `doctor`, `verify`, `trace`, `capture` and the topology, which send probes or ask other nodes |
 //! | `read` | read-only API queries, answered from this node's state and counters |
 //! | `containers`, `endpoints`, `networks`, [`cluster`] | the use cases, one per file |
 //! | `control` | the pipeline of every change: request, ordering, commit, and application to the host |
-//! | `host` | namespaces, interfaces, published ports, third-party drivers and tunnels on this host |
+//! | `dns` | the DNS proxies in Docker's and Podman's containers |
+//! | `paths` | the tunnels to other nodes, their keys, and the probes that test them |
+//! | `host` | namespaces, interfaces, published ports and third-party drivers on this host |
 //! | `shared` | the daemon's shared in-memory data |
 //! | `fabric` | the fast path's network namespace: veth pairs, the VXLAN device and kernel NAT |
 //! | `handover` | the descriptors that pass from one daemon to the next |
@@ -31,6 +33,8 @@ pub mod config;
 mod containers;
 mod control;
 mod diagnostics;
+mod dns;
+pub mod docker;
 mod endpoints;
 mod events;
 mod fabric;
@@ -39,7 +43,7 @@ mod host;
 mod http;
 mod journal;
 mod networks;
-pub mod orchestrators;
+mod paths;
 pub mod program;
 mod read;
 mod recover;

@@ -24,11 +24,12 @@ use crate::containers::lifecycle::restart_all;
 use crate::containers::stop_containers_without_scope;
 use crate::control::{Control, ControlEvent, host_addresses, leases};
 use crate::diagnostics::responder;
-use crate::fabric::{self, Fabric, RootlessFabric, VethPorts};
-use crate::host::{encryption, host_link, lost_connections, name_servers, nat_policy, successor};
+use crate::docker::{self, Docker};
+use crate::fabric::{Fabric, RootlessFabric, VethPorts};
+use crate::host::{host_link, lost_connections, name_servers, nat_policy, successor};
 use crate::networks::overlaps;
-use crate::orchestrators::docker::{self, Docker};
-use crate::recover::{open_namespaces, recover};
+use crate::paths::encryption;
+use crate::recover::recover;
 use crate::shared::{Daemon, disk, waits};
 use crate::socket::{self, remove_socket};
 use crate::{cluster, events, http, journal};
@@ -39,7 +40,6 @@ use vswitch_datapath::forward::{ForwardConfig, StormLimit};
 use vswitch_dataplane::worker::{Dataplane, DataplaneConfig, EngineKind};
 use vswitch_fastpath::nat::Nat;
 use vswitch_gateway::{Divert, HostLink};
-use vswitch_state::State;
 use vswitch_state::allocator;
 use vswitch_sys::vitals::Vitals;
 use vswitch_sys::{limits, schedule, task};
@@ -181,7 +181,6 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
     let (vitals, mut failures) = vitals();
 
     let fdb = Arc::new(Fdb::new(fdb_config(&config)));
-    take_over_fabric(&config, replica.state()).await;
     let fabric = open_fabric(&config)?;
     let rootless = open_rootless_fabric(&config)?;
     let (divert, nat) = fabric.as_ref().ok().map(|fabric| (fabric.divert(), fabric.nat())).unzip();
@@ -271,23 +270,13 @@ fn fdb_config(config: &Config) -> FdbConfig {
     }
 }
 
-/// Takes over the fast path namespace that an older vswitchd created for this data directory, by moving its bind mount to the
-/// current file name.
-async fn take_over_fabric(config: &Config, state: &State) {
-    let Some(earlier) = fabric::Earlier::find(&config.data_dir) else { return };
-    let containers = open_namespaces(config, state).await;
-    if let Err(error) = earlier.settle(&containers) {
-        tracing::warn!(%error, "cannot take over the fast path that an earlier version of vswitchd created");
-    }
-}
-
 async fn start_early_keepers(daemon: &Arc<Daemon>, vitals: &Vitals) -> JoinSet<()> {
     daemon.blocking(name_servers::publish_at_startup).await;
 
     let mut keepers = JoinSet::new();
     let name_servers = name_servers::follow(Arc::clone(daemon));
     keepers.spawn(vitals.clone().watch("the task that tracks the host's DNS servers", name_servers));
-    if let Ok(fabric) = &daemon.fabric {
+    if let Ok(fabric) = &daemon.fabrics.ebpf {
         let paths = nat_policy::follow(Arc::clone(daemon), fabric.nat());
         keepers.spawn(vitals.clone().watch("the task that tracks this host's egress paths", paths));
     }
@@ -318,14 +307,14 @@ fn start_keepers(keepers: &mut JoinSet<()>, control: &Control, vitals: &Vitals) 
     keepers.spawn(vitals.clone().watch("the task that tracks this host's addresses", host_addresses));
     let nat = crate::diagnostics::doctor::nat::keep(control.clone());
     keepers.spawn(vitals.clone().watch("the task that checks tunnels behind a NAT", nat));
-    let peers = crate::host::peers::keep(Arc::clone(&control.daemon));
+    let peers = crate::paths::peers::keep(Arc::clone(&control.daemon));
     keepers.spawn(vitals.clone().watch("the task that checks the paths to other nodes", peers));
     let lans = crate::endpoints::lan::keep(control.clone());
     keepers.spawn(vitals.clone().watch("the task that keeps networks connected to their LANs", lans));
 
     if control.daemon.config.dns_proxy {
         let proxies =
-            crate::host::podman_dns::keep(Arc::clone(&control.daemon), Arc::clone(&control.host.namespaces));
+            crate::dns::podman::keep(Arc::clone(&control.daemon), Arc::clone(&control.host.namespaces));
         keepers.spawn(vitals.clone().watch("the task that starts DNS proxies for Podman", proxies));
     }
 

@@ -8,8 +8,7 @@ use netlink_packet_route::nsid::{NsIdAttribute, NsIdMessage};
 use rtnetlink::{Handle, LinkMessageBuilder, LinkUnspec, LinkVeth};
 
 use super::{
-    ALIAS, Link, LinkConfig, NetlinkError, ask, ask_link, find, ipv6, link, link_at, link_of, links, request,
-    unless_gone, visit,
+    ALIAS, Link, LinkConfig, NetlinkError, ask, find, ipv6, link, link_at, request, unless_gone, visit,
 };
 use vswitch_sys::ethtool;
 use vswitch_sys::netns::NetNs;
@@ -110,23 +109,6 @@ pub fn leads_to(ns: &NetNs, link: &Link, far: &NetNs) -> Result<bool, NetlinkErr
     }
 }
 
-/// Looks up the veth peer of an interface in `ns`, whichever other namespace it is in. Returns `None` if there is no such peer.
-pub fn peer_of(ns: &NetNs, link: &Link) -> Result<Option<Link>, NetlinkError> {
-    let Some((index, namespace)) = link.peer.zip(link.peer_namespace) else { return Ok(None) };
-    visit(ns, async |handle| {
-        let query = LinkUnspec::new_with_ifindex(index).append_attribute(LinkAttribute::IfNetNsId(namespace));
-        let found = ask_link(&handle, query).await;
-        Ok(found.map_err(request(|| format!("looking up the peer of {}", link.name)))?.map(link_of))
-    })
-}
-
-/// Whether any veth pair connects `ns` and `far`.
-pub fn is_joined(ns: &NetNs, far: &NetNs) -> Result<bool, NetlinkError> {
-    let number = number_of(ns, far)?;
-    let leads_there = |link: Link| link.peer.is_some() && link.peer_namespace == number;
-    Ok(number.is_some() && links(ns)?.into_iter().any(leads_there))
-}
-
 /// Returns the ID (nsid) that `ns` uses for the namespace `far`, if one is assigned (RTM_GETNSID, rtnetlink(7)).
 fn number_of(ns: &NetNs, far: &NetNs) -> Result<Option<i32>, NetlinkError> {
     visit(ns, async |handle| {
@@ -222,11 +204,6 @@ pub fn mark(ns: &NetNs) -> Result<(), NetlinkError> {
             .await
             .map_err(request(|| "marking a network namespace as created by vswitch".into()))
     })
-}
-
-/// Whether a namespace was [marked](mark).
-pub fn is_marked(ns: &NetNs) -> Result<bool, NetlinkError> {
-    Ok(link(ns, LOOPBACK)?.is_some_and(|link| link.is_ours))
 }
 
 /// Disables IPv6 in a namespace that has no interfaces yet.

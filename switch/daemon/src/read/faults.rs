@@ -12,9 +12,9 @@ use vswitch_sys::{lock, process};
 
 use super::{cluster_ports, privileges, switch, vm, waits};
 use crate::endpoints::connect::disconnect_command;
-use crate::host::encryption::names;
 use crate::host::interface::docker::engine_namespace_fault;
 use crate::networks::subnets;
+use crate::paths::encryption::names;
 use crate::shared::Daemon;
 use crate::shared::engine_lists::PluginSocket;
 use crate::shared::waits::{Shown, Wanted};
@@ -357,7 +357,7 @@ fn without_leases(seen: &Snapshot, blocked: &[Shown]) -> Vec<Fault> {
 /// the node's problems.
 fn of_waits(daemon: &Daemon, seen: &Snapshot, blocked: Vec<Shown>, reports_address: bool) -> Vec<Fault> {
     // The problem of the area `Ports` names this one, and only counts the others.
-    let first_unpublished = daemon.published.problems().first().map(|(_, container)| *container);
+    let first_unpublished = daemon.host_ports.published.problems().first().map(|(_, container)| *container);
 
     let mut faults = Vec::new();
     for Shown { wanted, reason, .. } in blocked {

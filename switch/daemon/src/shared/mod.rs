@@ -2,17 +2,17 @@
 //!
 //! The layers above all read this module, and it imports none of them. Only [`control`](crate::control) changes the state.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use arc_swap::ArcSwap;
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_proto::command::NetworkKind;
-use vswitch_proto::id::{ContainerId, EndpointId, InterfaceName, MacAddr, NetworkId, PortId, RequestId, Vni};
+use vswitch_proto::id::{ContainerId, EndpointId, InterfaceName, MacAddr, NetworkId, PortId, RequestId};
 use vswitch_proto::wire::encapsulation::Encapsulation;
 
 use crate::config::{Config, Ports};
@@ -27,6 +27,7 @@ use feed::Feed;
 use impairment_files::ImpairmentFiles;
 use keys::Keys;
 use launches::Launches;
+use observed::Observed;
 use overlay_subnets::OverlaySubnets;
 use peers::Peers;
 use port_problems::PortProblems;
@@ -45,7 +46,7 @@ use vswitch_state::allocator::Allocator;
 use vswitch_state::lan::LanFacts;
 use vswitch_state::plan::{Attach, Settings, Surroundings};
 use vswitch_state::replicas::Outages;
-use vswitch_state::{ForeignRoutes, Network, Snapshot, State};
+use vswitch_state::{Network, Snapshot, State};
 use vswitch_sys::netns::NetNs;
 use vswitch_sys::{lock, task};
 use waits::Waits;
@@ -62,6 +63,7 @@ pub mod impairment_files;
 pub mod keys;
 pub mod launches;
 pub mod lease_file;
+mod observed;
 pub mod overlay_subnets;
 pub mod peers;
 pub mod port_problems;
@@ -83,10 +85,7 @@ pub struct Daemon {
     pub config: Config,
     pub dataplane: Dataplane,
     pub fdb: Arc<Fdb>,
-    /// The fast path, or the reason why it is unavailable.
-    pub fabric: Result<Fabric, String>,
-    /// The fast path of a rootless daemon, or the reason why it is unavailable. It is `None` if the daemon does not need one.
-    pub rootless_fabric: Option<Result<RootlessFabric, String>>,
+    pub fabrics: Fabrics,
     pub feed: Feed,
     pub cluster: ClusterHandle,
     pub started_at: Instant,
@@ -100,28 +99,17 @@ pub struct Daemon {
     /// The IDs that may be in the [`lease_file`]. The lock is held while the file is written.
     pub stored_leases: Mutex<BTreeSet<EndpointId>>,
     pub dhcp_leases: DhcpLeases,
-    pub dead_taps: DeadTaps,
     pub overlay_subnets: OverlaySubnets,
-    pub port_problems: PortProblems,
-    pub published: Arc<Published>,
-    pub blocked_ports: BlockedPorts,
+    pub switch_ports: SwitchPorts,
+    pub host_ports: HostPorts,
     pub docker_host: DockerHost,
-    pub saved_udp_clients: SavedClients,
     pub impairment_files: ImpairmentFiles,
-    pub port_readings: PortReadings,
     pub restarts: Restarts,
     pub waits: Waits,
     pub launches: Launches,
     pub engine_lists: EngineLists,
     pub unanswered: Unanswered,
-    /// Notified when [`Snapshot::down_inside`], [`Snapshot::lans`], [`Snapshot::outages`], [`Snapshot::foreign_routes`] or
-    /// [`Snapshot::dns_proxies`] changes.
-    pub observed_change: Notify,
-    down_inside: Mutex<Arc<BTreeSet<EndpointId>>>,
-    lans: Mutex<Arc<LanFacts>>,
-    outages: ArcSwap<Outages>,
-    foreign_routes: Mutex<Arc<ForeignRoutes>>,
-    dns_proxies: ArcSwap<BTreeSet<ContainerId>>,
+    pub observed: Observed,
     starting: Mutex<Arc<BTreeSet<ContainerId>>>,
     state: ArcSwap<State>,
     /// Counter that is incremented on every change, to wake tasks that wait for one.
@@ -129,6 +117,29 @@ pub struct Daemon {
     shims: Mutex<HashMap<ContainerId, Arc<Shim>>>,
     settings: ArcSwap<Settings>,
     host_addresses: ArcSwap<Surroundings>,
+}
+
+/// The namespaces in which the kernel forwards frames. At most one of them is in use.
+pub struct Fabrics {
+    /// The fast path, or the reason why it is unavailable.
+    pub ebpf: Result<Fabric, String>,
+    /// The fast path of a rootless daemon, or the reason why it is unavailable. It is `None` if the daemon does not need one.
+    pub rootless: Option<Result<RootlessFabric, String>>,
+}
+
+/// What the daemon knows about its switch ports beyond the state.
+#[derive(Default)]
+pub struct SwitchPorts {
+    pub problems: PortProblems,
+    pub readings: PortReadings,
+    pub dead_taps: DeadTaps,
+}
+
+/// The host's TCP and UDP ports that containers publish.
+pub struct HostPorts {
+    pub published: Arc<Published>,
+    pub blocked: BlockedPorts,
+    pub saved_udp_clients: SavedClients,
 }
 
 impl Daemon {
@@ -150,18 +161,20 @@ impl Daemon {
 
         Daemon {
             dhcp_leases,
-            dead_taps: DeadTaps::default(),
             overlay_subnets: OverlaySubnets::load(&config.data_dir),
-            blocked_ports: BlockedPorts::load(&config.data_dir),
+            switch_ports: SwitchPorts::default(),
+            host_ports: HostPorts {
+                published: Arc::default(),
+                blocked: BlockedPorts::load(&config.data_dir),
+                saved_udp_clients: SavedClients::load(&config.data_dir),
+            },
             docker_host: DockerHost::load(&config.data_dir, &state, shared.as_deref()),
-            saved_udp_clients: SavedClients::load(&config.data_dir),
             impairment_files: ImpairmentFiles::new(&config.data_dir),
             disk: Disk::new(&config.data_dir, Arc::clone(cluster.problems())),
             config,
             dataplane,
             fdb,
-            fabric,
-            rootless_fabric,
+            fabrics: Fabrics { ebpf: fabric, rootless: rootless_fabric },
             feed: Feed::new(now_ms()),
             problems: Arc::clone(cluster.problems()),
             cluster,
@@ -171,20 +184,12 @@ impl Daemon {
             peers: Peers::new(&lost_nodes),
             allocator: Allocator::new(&state, &stored_leases),
             stored_leases: Mutex::new(stored_leases),
-            port_problems: PortProblems::default(),
-            published: Arc::default(),
-            port_readings: PortReadings::default(),
             restarts: Restarts::default(),
             waits: Waits::default(),
             launches: Launches::default(),
             engine_lists: EngineLists::default(),
             unanswered: Unanswered::default(),
-            observed_change: Notify::new(),
-            down_inside: Mutex::default(),
-            lans: Mutex::new(Arc::new(lans)),
-            outages: ArcSwap::from_pointee(Outages::of_nodes(&lost_nodes)),
-            foreign_routes: Mutex::default(),
-            dns_proxies: ArcSwap::default(),
+            observed: Observed::new(lans, Outages::of_nodes(&lost_nodes)),
             starting: Mutex::default(),
             state: ArcSwap::new(state),
             revision: watch::Sender::new(0),
@@ -196,13 +201,13 @@ impl Daemon {
 
     /// Returns the fabric if it has eBPF programs and the port's interface is connected to it.
     pub fn fabric_of(&self, port: PortId) -> Option<&Fabric> {
-        self.fabric.as_ref().ok().filter(|fabric| fabric.pairs.has(port))
+        self.fabrics.ebpf.as_ref().ok().filter(|fabric| fabric.pairs.has(port))
     }
 
     /// Returns the manager of the veth ports, or `None` if all ports are TAPs or virtual machines.
     pub fn veth_ports(&self) -> Option<VethPorts<'_>> {
-        let rules = || self.rootless_fabric.as_ref()?.as_ref().ok().map(VethPorts::Rules);
-        self.fabric.as_ref().ok().map(VethPorts::Programs).or_else(rules)
+        let rules = || self.fabrics.rootless.as_ref()?.as_ref().ok().map(VethPorts::Rules);
+        self.fabrics.ebpf.as_ref().ok().map(VethPorts::Programs).or_else(rules)
     }
 
     /// Returns the manager of the veth ports if `port` is one of them.
@@ -225,12 +230,12 @@ impl Daemon {
 
     /// Returns whether the containers of all networks get veth interfaces instead of TAPs.
     pub fn makes_veth(&self) -> bool {
-        self.config.may_have_veth() && self.fabric.is_ok()
+        self.config.may_have_veth() && self.fabrics.ebpf.is_ok()
     }
 
     /// Returns whether this daemon is rootless, and gives veth interfaces to [some containers](Daemon::makes_veth_for).
     pub fn makes_rootless_veth(&self) -> bool {
-        self.config.may_have_veth() && matches!(self.rootless_fabric, Some(Ok(_)))
+        self.config.may_have_veth() && matches!(self.fabrics.rootless, Some(Ok(_)))
     }
 
     /// Returns whether a new interface is a veth pair. `is_nested` is [`NetNs::is_nested`] for the container's namespace.
@@ -303,8 +308,8 @@ impl Daemon {
         let cluster = self.cluster.in_effect();
         let node = cluster.as_ref().map(|(_, node)| *node);
         let suspended = if cluster.is_none() { Some(self.cluster.state()) } else { None };
-        let down_inside = Arc::clone(&lock(&self.down_inside));
-        let lans = Arc::clone(&lock(&self.lans));
+        let down_inside = Arc::clone(&lock(&self.observed.down_inside));
+        let lans = Arc::clone(&lock(&self.observed.lans));
 
         Snapshot {
             local,
@@ -314,9 +319,9 @@ impl Daemon {
             node,
             down_inside,
             lans,
-            outages: self.outages.load_full(),
-            foreign_routes: Arc::clone(&lock(&self.foreign_routes)),
-            dns_proxies: self.dns_proxies.load_full(),
+            outages: self.observed.outages.load_full(),
+            foreign_routes: Arc::clone(&lock(&self.observed.foreign_routes)),
+            dns_proxies: self.observed.dns_proxies.load_full(),
             starting: Arc::clone(&lock(&self.starting)),
         }
     }
@@ -331,59 +336,10 @@ impl Daemon {
         }
     }
 
-    /// Replaces [`Snapshot::dns_proxies`].
-    pub fn set_dns_proxies(&self, endpoints: BTreeSet<ContainerId>) {
-        if **self.dns_proxies.load() != endpoints {
-            self.dns_proxies.store(Arc::new(endpoints));
-            self.observed_change.notify_one();
-        }
-    }
-
-    /// Records a container's entry in [`Snapshot::foreign_routes`], and forgets the containers that were removed.
-    pub fn set_foreign_routes(&self, container: ContainerId, prefixes: Vec<ipnet::IpNet>) {
-        let mut routes = lock(&self.foreign_routes);
-        if routes.get(&container) == Some(&prefixes) {
-            return;
-        }
-
-        let state = self.state();
-        let routes = Arc::make_mut(&mut routes);
-        routes.retain(|id, _| state.container(id).is_some());
-        routes.insert(container, prefixes);
-        self.observed_change.notify_one();
-    }
-
-    /// Records [`Snapshot::outages`].
-    pub fn set_outages(&self, outages: Outages) {
-        let outages = Arc::new(outages);
-        if self.outages.swap(Arc::clone(&outages)) != outages {
-            self.observed_change.notify_one();
-        }
-    }
-
     /// Records whether a container has set its wire interface down.
     pub fn set_down_inside(&self, endpoint: EndpointId, is_down: bool) {
-        let mut ends = lock(&self.down_inside);
-        if ends.contains(&endpoint) == is_down {
-            return;
-        }
-        let changed = Arc::make_mut(&mut ends);
-        if is_down {
-            changed.insert(endpoint);
-        } else {
-            changed.remove(&endpoint);
-        }
-        drop(ends);
-        self.observed_change.notify_one();
-        self.wake();
-    }
-
-    /// Records [`LanFacts::parent_mtus`].
-    pub fn set_parent_mtus(&self, mtus: BTreeMap<Vni, u32>) {
-        let mut lans = lock(&self.lans);
-        if lans.parent_mtus != mtus {
-            Arc::make_mut(&mut lans).parent_mtus = mtus;
-            self.observed_change.notify_one();
+        if self.observed.set_down_inside(endpoint, is_down) {
+            self.wake();
         }
     }
 
@@ -396,10 +352,7 @@ impl Daemon {
         lease: Option<&Lease>,
     ) {
         if self.dhcp_leases.remember(parent, mac, address, lease) {
-            let mut lans = lock(&self.lans);
-            *lans =
-                Arc::new(LanFacts { parent_mtus: lans.parent_mtus.clone(), leases: self.dhcp_leases.all() });
-            self.observed_change.notify_one();
+            self.observed.update_leases(&self.dhcp_leases);
         }
     }
 

@@ -9,13 +9,12 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::net::UnixStream;
 use tokio::sync::OnceCell;
-use vswitch_proto::api::stream::PAYLOAD_BYTES_MAX;
 use vswitch_proto::api::{Exec, Exit};
 
-use super::rpc::{ANSWER_MAX, ShimError, answer, call, encoded, request, within};
+use super::rpc::{ANSWER_MAX, ShimError, answer, call, request, within};
 use crate::files;
 use crate::launch::NetworkOwner;
-use crate::protocol::{Answer, KILLED, Request, SIZES, Status};
+use crate::protocol::{Answer, KILLED, Request, Status};
 use vswitch_sys::liveness::{Liveness, ProcessHandle, liveness};
 use vswitch_sys::process::send_signal;
 
@@ -128,10 +127,9 @@ impl Shim {
                 kill(Pid::from_raw(pid), Signal::SIGKILL)
                     .map_err(|errno| ShimError::Unreachable(errno.into()))
             }
-            // A shim of version 0.3.0 or earlier may have an AppArmor label from which its container accepts no signals.
-            // The socket of any shim may have been deleted.
+            // The shim may have an AppArmor label from which its container accepts no signals, or its socket may have been deleted.
             Err(refused @ (ShimError::Refused { .. } | ShimError::NotRunning))
-                if signal > 0 && self.0.status.init_liveness(&self.0.dir) == Liveness::Alive =>
+                if signal > 0 && self.0.status.init_liveness() == Liveness::Alive =>
             {
                 send_signal(Pid::from_raw(self.0.status.init_pid), signal).map_err(|_| refused)
             }
@@ -198,17 +196,11 @@ impl Shim {
         exec: &Exec,
         size: Option<(u16, u16)>,
     ) -> Result<(UnixStream, Option<u64>), ShimError> {
-        let is_new = self.0.status.protocol >= SIZES;
         let exec = exec.clone();
         let request = match size {
-            Some((rows, columns)) if is_new => Request::ExecIn { exec, rows, columns },
-            _ => Request::Exec(exec),
+            Some((rows, columns)) => Request::ExecIn { exec, rows, columns },
+            None => Request::Exec(exec),
         };
-        if !is_new && encoded(&request).len() > PAYLOAD_BYTES_MAX {
-            let line = "the command and its environment exceed 64 KiB, which is the limit for a container started by an \
-                        older vswitchd: restart the container";
-            return Err(ShimError::Refused { line: line.into() });
-        }
         self.stream(&request).await
     }
 
@@ -263,7 +255,7 @@ fn unexpected(answer: Answer) -> ShimError {
 /// Fails if it cannot determine whether the init process is still running.
 pub(super) fn end_orphan(dir: &Path) -> io::Result<()> {
     let Some(status) = files::read_status(dir)? else { return Ok(()) };
-    match status.init_liveness(dir) {
+    match status.init_liveness() {
         Liveness::Alive => {
             // `kill` fails only if the process has already exited.
             let _ = kill(Pid::from_raw(status.init_pid), Signal::SIGKILL);

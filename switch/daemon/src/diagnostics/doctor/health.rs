@@ -14,7 +14,7 @@ use super::findings::{NodeProbes, from_probes, lost_encrypted, vxlan_severity};
 use super::{BUSY, begin, probe_cluster};
 use crate::control::Control;
 use crate::diagnostics::report::Unseen;
-use crate::host::underlay_probe::{Peers, Scope};
+use crate::paths::underlay_probe::{Peers, Scope};
 use crate::shared::random_bytes;
 
 /// Probes the paths between the nodes that are ready, and adds the faults to `health`.
@@ -28,7 +28,7 @@ pub async fn check_tunnels(control: &Control, health: &mut ClusterHealth, all_pa
         }
 
         let run_id = u64::from_be_bytes(random_bytes());
-        if !begin(&control.daemon, &control.host, run_id, scope, Peers::default()).await {
+        if !begin(&control.daemon, &control.host, &control.probes, run_id, scope, Peers::default()).await {
             health.problems.push(format!("the tunnels were not checked: {BUSY}"));
             return;
         }

@@ -324,7 +324,7 @@ impl<'a> Steps<'a> {
                 PortPath::Slow(SlowReason::Encrypted)
             }
             (Some(Found::Registered(_) | Found::OtherEnd), Outcome::Tunneled(_)) => {
-                let has_device = self.daemon.fabric.as_ref().is_ok_and(Fabric::has_tunnel);
+                let has_device = self.daemon.fabrics.ebpf.as_ref().is_ok_and(Fabric::has_tunnel);
                 if has_device { PortPath::Fast } else { PortPath::Slow(SlowReason::UserspaceTunnel) }
             }
             (_, Outcome::Forwarded(to, Service::Tcp(_) | Service::Udp(_)))
@@ -393,7 +393,7 @@ impl<'a> Steps<'a> {
         let told = match outcome {
             Outcome::Tunneled(vtep) if is_encrypted => {
                 let node = self.view.shared.nodes().find(|node| node.info.vtep == *vtep);
-                let relay = node.and_then(|node| crate::host::encryption::relay_to(self.daemon, node.id));
+                let relay = node.and_then(|node| crate::paths::encryption::relay_to(self.daemon, node.id));
                 let relay = relay.map(|relay| format!(", through the relay {relay}")).unwrap_or_default();
                 format!("sent encrypted to {}{relay}", self.locations.host(*vtep))
             }

@@ -56,13 +56,13 @@ impl Liveness {
             (Ok(()), _) if namespaces.of(endpoint).has_process().await => Liveness::Running,
             (Ok(()), _) => Liveness::Idle,
             (Err(error), None) if error.is_absence() => {
-                let is_lost = daemon.port_problems.all().contains(&(port, Problem::Lost));
+                let is_lost = daemon.switch_ports.problems.all().contains(&(port, Problem::Lost));
                 let is_veth = daemon.makes_veth() || daemon.veth_port(port).is_some();
                 if is_lost || is_veth { Liveness::Exited } else { Liveness::NotFound }
             }
             (Err(_), _) => {
                 // A DNS proxy may be all that keeps the namespace alive.
-                control.host.docker_dns.release_exited().await;
+                control.docker_dns.release_exited().await;
                 Liveness::Hidden
             }
         }

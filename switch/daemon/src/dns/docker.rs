@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
-use super::interface::docker::engine_namespace;
-use super::namespaces::Namespaces;
+use crate::host::interface::docker::engine_namespace;
+use crate::host::namespaces::Namespaces;
 use crate::shared::{Daemon, blocking};
 use proxy::{Proxy, Servers};
 use resolver::Resolver;
@@ -115,7 +115,9 @@ impl DockerDns {
             let next_attempt = attempts.min();
 
             let running = clients.values().filter(|client| matches!(client.status, Status::Running(_)));
-            dns.daemon.set_dns_proxies(running.map(|client| client.resolver.first_endpoint()).collect());
+            dns.daemon
+                .observed
+                .set_dns_proxies(running.map(|client| client.resolver.first_endpoint()).collect());
             next_attempt
         })
         .await

@@ -18,8 +18,8 @@ use super::kept_rules::DockerContainers;
 use super::lan::ignored_addresses;
 use super::liveness::is_in_use;
 use super::orphans::{self, Missing, Orphan};
+use crate::dns::docker::search::{Directory, Member};
 use crate::endpoints::owned::report_reclaimed;
-use crate::host::docker_dns::search::{Directory, Member};
 use crate::host::namespaces::sandbox::Sandbox;
 use crate::networks::reclaim::adjust;
 use crate::shared::engine_lists::Listed;
@@ -173,7 +173,7 @@ async fn follow(
     super::readiness::publish(&docker.control.daemon, &inventory);
     known.members.append(&mut inventory.inspected);
     known.members.retain(|endpoint, _| inventory.endpoints.contains_key(endpoint));
-    docker.control.host.docker_dns.set_directory(directory(&known.members, &inventory));
+    docker.control.docker_dns.set_directory(directory(&known.members, &inventory));
 
     let mut warnings = missing_aliases(&state, &inventory, &known.members);
     warnings.extend(ignored_addresses(&docker.control.snapshot(), &inventory));

@@ -16,7 +16,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::timeout;
 
 use super::{Docker, inventory, server};
-use crate::host::docker_dns::DockerDns;
+use crate::dns::docker::DockerDns;
 use crate::host::docker_user;
 use crate::host::interface::docker::engine_namespace_fault;
 use crate::shared::engine_lists::PluginSocket;
@@ -91,7 +91,7 @@ pub async fn start(docker: Docker, vitals: &Vitals) -> anyhow::Result<Plugin> {
     let inventory =
         vitals.clone().watch("the task that watches Docker Engine", inventory::keep(docker.clone()));
     plugin.tasks.push(tokio::spawn(inventory));
-    let dns = Arc::clone(plugin.dns.insert(Arc::clone(&docker.control.host.docker_dns)));
+    let dns = Arc::clone(plugin.dns.insert(Arc::clone(&docker.control.docker_dns)));
     plugin.tasks.push(tokio::spawn(vitals.clone().watch("the task that starts DNS proxies", dns.run())));
     let firewall = docker_user::keep(Arc::clone(&docker.control.daemon));
     plugin.tasks.push(tokio::spawn(vitals.clone().watch("the task that checks DOCKER-USER", firewall)));

@@ -144,7 +144,7 @@ impl Driver {
             self.save_again.note("the list of silent nodes", saved);
         }
         daemon.problems.set_withheld_replicas(report::warning(daemon, seen, &withheld));
-        daemon.set_outages(outages);
+        daemon.observed.set_outages(outages);
 
         report::log_changes(seen, &self.withheld, &withheld);
         self.withheld = withheld;
@@ -153,7 +153,7 @@ impl Driver {
 
 fn hints(daemon: &Daemon) -> Hints {
     let totals = daemon.dataplane.totals();
-    let fast = daemon.fabric.as_ref().map_or(0, |fabric| fabric.tunnel_counts().sent_frames);
+    let fast = daemon.fabrics.ebpf.as_ref().map_or(0, |fabric| fabric.tunnel_counts().sent_frames);
     Hints {
         has_leader: daemon.cluster.has_leader(),
         heard: daemon.cluster.heard_nodes(),
