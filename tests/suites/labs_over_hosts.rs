@@ -13,6 +13,8 @@ use vswitch_tests::ssh::{RealSsh, Ssh};
 use vswitch_tests::wait::{eventually, wait_until};
 use vswitch_tests::{Cluster, Host, Lab};
 
+mod results;
+
 /// A lab with a router between two PCs on other machines. One PC has a neighbor on its own machine.
 const FAR: &str = "
 name: far
@@ -433,10 +435,12 @@ exec env VSWITCH_HOST="unix://$socket" PATH=/mnt:/usr/sbin:/usr/bin:/sbin:/bin s
         user.ok_at(&sockets[1], &["rm", "-f", "clab-far-pc2"]);
         ok(&["lab", "up", FILE]);
         assert_reaches(&run, "pc1", "192.0.2.130");
-        // The copies are removed even if a node has written to them as another user.
-        let write = "mkdir /run/cfg/own; touch /run/cfg/own/file; chown -R 1234 /run/cfg/own";
+        // The copies are saved and removed even if a node has written to them as another user.
+        let write =
+            "mkdir /run/cfg/own; touch /run/cfg/own/file; chmod 700 /run/cfg/own; chown -R 1234 /run/cfg/own";
         ok(&["lab", "exec", "-t", FILE, "pc2", "sh", "-ec", write]);
-        assert_eq!(ok(&["lab", "down", FILE]), "far\n");
+        assert_says(&run(&["lab", "down", FILE]).stderr, &["host host2: ", "far/saved-1/tmp/lab/cfg"]);
+        assert_eq!(ok(&["lab", "down", "--cleanup", FILE]), "far\n");
         wait_until("nothing is left", left, |now| *now == before);
     }
 }

@@ -24,6 +24,7 @@ use vswitch_proto::id::Name;
 
 use crate::RunParser;
 use crate::background::spawn_watcher;
+use crate::copies::{self, Cleanup};
 use crate::create::Creator;
 use crate::directory::{Directory, labs, watcher_problem};
 use crate::discovery::Discovery;
@@ -58,6 +59,7 @@ pub struct Agent {
     pub is_quick: bool,
     /// Whether `lab up` has defined the lab, and has not looked for its nodes since.
     is_starting: bool,
+    cleanup: Option<Cleanup>,
     definition: Option<Definition>,
     creator: Option<Arc<Creator>>,
     remover: Option<Arc<Remover>>,
@@ -71,6 +73,7 @@ impl Agent {
             parse_run,
             is_quick: false,
             is_starting: false,
+            cleanup: None,
             definition: None,
             creator: None,
             remover: None,
@@ -138,6 +141,7 @@ impl Agent {
                     disks.iter().try_for_each(|disk| owner.record(disk))?;
                 }
             }
+            Request::Cleanup(cleanup) => self.cleanup = Some(cleanup),
             Request::Run(_) | Request::Stop => {}
         }
         Ok(Response::Done)
@@ -184,6 +188,7 @@ impl Agent {
         let own = self.locked()?;
         let is_elsewhere = !file.starts_with('/');
         if is_elsewhere && own.files().exists() {
+            copies::record_owner(own, &file)?;
             lab.copies = Some(Copies { from: directory, to: own.files().display().to_string() });
         }
 
@@ -287,8 +292,8 @@ impl Agent {
         .await
     }
 
-    /// Finishes the work on a lab. If the lab has no nodes left on this host, ends its watcher and removes the nodes' records and
-    /// the files copied from another host.
+    /// Finishes the work on a lab. If the lab has no nodes left on this host, ends its watcher, removes the nodes' records and
+    /// releases the files copied from another host.
     pub async fn end(&mut self, lab: &Name) -> Result<(), Failure> {
         let Some(directory) = &self.directory else { return Ok(()) };
         if let Some(definition) = self.definition.as_ref().filter(|definition| self.owns_nodes(definition)) {
@@ -320,7 +325,7 @@ impl Agent {
             directory.records.update(&[])?;
             directory.records.find_lost_links(&mut []);
             directory.kept_impairments().clear()?;
-            directory.remove_files(&self.client).await?;
+            copies::release(&self.client, directory, self.cleanup.as_ref()).await?;
             if !directory.has_other_hosts() {
                 remote_nodes::store(directory.path(), &RemoteNodes::new())?;
             }

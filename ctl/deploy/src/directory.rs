@@ -1,7 +1,7 @@
 //! A lab's lock and state directory.
 //!
 //! The lock is shared by all users of one `vswitchd`. The directory belongs to one user and is next to the daemon's data
-//! directory. It lists the other hosts on which the lab has nodes, and holds the files copied from another host, the
+//! directory. It lists the other hosts on which the lab has nodes, and holds the [files copied](crate::copies) from another host, the
 //! [records](Records) of the nodes, the directories of [virtual machines](crate::vm) and the ID and log of the [watcher](crate::watch).
 //! It also holds the [impairments](crate::kept_impairments) of nodes that are being replaced. It is removed when it is empty and not in use.
 
@@ -180,14 +180,6 @@ impl Directory {
 
     pub fn watcher_log(&self) -> PathBuf {
         self.path.join(WATCHER_LOG)
-    }
-
-    /// Removes the files copied from another host.
-    pub async fn remove_files(&self, client: &Client) -> Result<(), Failure> {
-        crate::node_files::remove(client, &self.files()).await?;
-        // The digests are useless without the files.
-        let _ = fs::remove_file(self.copied());
-        Ok(())
     }
 }
 

@@ -12,14 +12,16 @@ use vswitch_proto::id::Name;
 use crate::agent::Agent;
 use crate::artifacts;
 use crate::coordinator::{Coordinator, check};
+use crate::copies::Cleanup;
 use crate::directory::{Directory, hosts_of, set_hosts};
 use crate::hosts::LocalHost;
 use crate::ownership::Claimant;
-use crate::protocol::{HostState, Request};
+use crate::protocol::{CLEANUP_REVISION, HostState, Request};
 use crate::query::{SelectedLab, Selector, no_lab};
 
 /// Removes a lab and returns its name. With `force`, unreachable hosts are skipped and no longer tracked. With `cleanup`, the
-/// lab's directory beside the topology file is removed too, even if the lab does not exist.
+/// lab's directory beside the topology file is removed too, even if the lab does not exist, and so are the files
+/// that nodes wrote on other hosts.
 pub async fn down(client: Client, selector: &Selector, force: bool, cleanup: bool) -> Result<Name, Failure> {
     let here = LocalHost::of(&client).await?;
     let SelectedLab { name: lab, .. } = SelectedLab::of(&here, selector)?;
@@ -44,6 +46,9 @@ pub async fn down(client: Client, selector: &Selector, force: bool, cleanup: boo
     // The nodes of a lab that was started from this host have the absolute path of its file.
     let mut files = state.get(&None).into_iter().flat_map(|state| &state.statuses).map(|status| &status.file);
     let file = file.or_else(|| files.find(|file| file.starts_with('/')).cloned());
+    if cleanup {
+        request_cleanup(&mut coordinator, &here, file.as_deref()).await?;
+    }
     let deletions = claimant.unwrap_or_else(|| Claimant::of_name(&state, &here)).deletions(&state, &here);
 
     let is_empty = |state: &HostState| state.found.nodes.is_empty() && state.found.networks.is_empty();
@@ -94,4 +99,22 @@ pub async fn down(client: Client, selector: &Selector, force: bool, cleanup: boo
         artifacts::remove(&client, &lab, &file).await?;
     }
     Ok(lab)
+}
+
+/// Tells all hosts to delete the lab's copied files at the end. `file` is the path of the topology file, if it is known.
+async fn request_cleanup(
+    coordinator: &mut Coordinator,
+    here: &LocalHost,
+    file: Option<&str>,
+) -> Result<(), Failure> {
+    // These hosts always delete their copies.
+    let older = coordinator.older(&here.hello, CLEANUP_REVISION);
+    let others = coordinator.others().filter(|host| !older.contains(host));
+
+    let request = |host: Option<HostName>| {
+        let file = file.map(|file| here.label(host.as_ref(), file));
+        (host, (Request::Cleanup(Cleanup { file }), Vec::new()))
+    };
+    let requests = others.cloned().map(Some).chain([None]).map(request).collect();
+    coordinator.ask(requests, &never()).await
 }

@@ -17,6 +17,7 @@ mod artifacts;
 mod background;
 mod container;
 mod coordinator;
+mod copies;
 mod create;
 mod directory;
 mod discovery;

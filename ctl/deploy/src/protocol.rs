@@ -7,6 +7,7 @@ use vswitch_proto::api::Info;
 use vswitch_proto::id::Name;
 use vswitch_proto::wire::vxlan::overhead_bytes;
 
+use crate::copies::Cleanup;
 use crate::discovery::NodeStatus;
 use crate::disk_owner::{DiskStatus, Owner};
 use crate::engine::Runtime;
@@ -18,7 +19,7 @@ pub const VERSION: u32 = 1;
 
 /// Revision of the protocol, which counts the additions to [`VERSION`]. It lets labs keep working while their hosts are being
 /// upgraded.
-pub const REVISION: u32 = PRIVILEGES_REVISION;
+pub const REVISION: u32 = CLEANUP_REVISION;
 /// A host with an earlier revision than this is sent only the requests and steps of revision 0.
 pub const WATCHERS_REVISION: u32 = 2;
 /// First revision in which virtual machines have a cloud-init seed, a lasting disk and a choice of KVM.
@@ -31,6 +32,8 @@ pub const EMULATION_REVISION: u32 = 5;
 pub const RULES_REVISION: u32 = 6;
 /// First revision in which nodes without an image obey `privileged`, `cap-add` and `rootfs: /`.
 pub const PRIVILEGES_REVISION: u32 = 7;
+/// First revision that saves the copies that nodes have changed, and that has [`Request::Cleanup`].
+pub const CLEANUP_REVISION: u32 = 8;
 
 /// A request to an agent. The serialized names are part of the protocol and must not change.
 #[derive(Debug, Serialize, Deserialize)]
@@ -61,6 +64,8 @@ pub enum Request {
     DeleteDisks(Vec<String>),
     /// Record the lab that was defined as the owner of the disks in these directories, which the host has reported.
     RecordOwner(Vec<String>),
+    /// Delete the lab's [copies](crate::copies) once it has no nodes, even if nodes have changed them.
+    Cleanup(Cleanup),
     /// Abort the current request.
     Stop,
 }

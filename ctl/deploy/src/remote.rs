@@ -33,6 +33,9 @@ const SILENCE: Duration = Duration::from_secs(5);
 /// How long to wait for an unresponsive host before giving up.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
+/// How long to wait for the last messages of a host after ssh has exited. A child of ssh may keep their pipe open.
+const LAST_MESSAGES: Duration = Duration::from_secs(1);
+
 /// Interval between keepalive lines to another host.
 const ALIVE: Duration = Duration::from_secs(5);
 
@@ -218,10 +221,11 @@ impl Remote {
 
     /// Closes the connection and waits for the remote process to exit.
     pub async fn close(self) {
-        let Remote { requests, mut child, .. } = self;
+        let Remote { requests, mut child, errors, .. } = self;
         drop(requests);
         // The remote cleanup takes a moment, but a lost host would never finish.
         let _ = timeout(SILENCE, child.wait()).await;
+        let _ = timeout(LAST_MESSAGES, errors).await;
     }
 
     /// Returns an error that explains why the connection closed.

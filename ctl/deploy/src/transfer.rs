@@ -30,6 +30,16 @@ pub struct Entry {
     mode: u32,
 }
 
+impl Entry {
+    /// Returns the digest of the file, whose contents are `data`.
+    fn sum(&self, data: &[u8]) -> String {
+        match &self.kind {
+            Kind::Link(target) => link_sum(&to_bytes(target)),
+            Kind::Directory | Kind::File(_) => sum(self.mode, data),
+        }
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 enum Kind {
     Directory,
@@ -80,9 +90,7 @@ impl Archive {
         };
         if found.is_dir() {
             entry(Kind::Directory);
-            let inside =
-                fs::read_dir(source).and_then(Iterator::collect::<io::Result<Vec<_>>>).map_err(problem)?;
-            for name in inside.into_iter().map(|found| found.file_name()) {
+            for name in names_in(source).map_err(problem)? {
                 self.add(&source.join(&name), &[target, b"/", name.as_bytes()].concat(), false)?;
             }
         } else if found.is_symlink() {
@@ -111,11 +119,82 @@ pub fn size(entries: &[Entry]) -> usize {
     entries.iter().fold(0, |sum, entry| sum.saturating_add(size(entry)))
 }
 
+/// Takes the place of the digest of a file that could not be written. The next copy replaces such a file.
+const UNFINISHED: &str = "unfinished";
+
 /// Maps each path to the digest of the file as it was last received.
-type Record = BTreeMap<String, String>;
+#[derive(Default, Serialize, Deserialize)]
+pub struct Received(BTreeMap<String, String>);
+
+impl Received {
+    /// Reads the digests. If they are missing or damaged, every file counts as changed.
+    pub fn load(record: &Path) -> Received {
+        fs::read(record).ok().and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default()
+    }
+
+    /// Returns the sources of bind mounts whose copies below `root` have something that was not received. The paths are relative.
+    pub fn changed_sources(&self, root: &Path) -> Vec<PathBuf> {
+        let mut changed = Vec::new();
+        let mut pending = vec![PathBuf::new()];
+        while let Some(path) = pending.pop() {
+            let key = key_of(&path);
+            let below = format!("{}/", key.trim_end_matches('/'));
+            let is_above_source =
+                !self.0.contains_key(&key) && self.0.keys().any(|source| source.starts_with(&below));
+
+            if (is_above_source || key == "/")
+                && let Ok(names) = names_in(&root.join(&path))
+            {
+                pending.extend(names.iter().map(|name| path.join(name)));
+            } else if self.has_changed(root, &path) {
+                changed.push(path);
+            }
+        }
+        changed.sort();
+        changed
+    }
+
+    /// Returns whether deleting a copy could lose data. That includes anything that cannot be read.
+    fn has_changed(&self, root: &Path, path: &Path) -> bool {
+        let copy = root.join(path);
+        let found = match copy.symlink_metadata() {
+            Ok(found) => found,
+            Err(error) => return error.kind() != io::ErrorKind::NotFound,
+        };
+
+        if found.is_dir() {
+            let Ok(names) = names_in(&copy) else { return true };
+            return names.iter().any(|name| self.has_changed(root, &path.join(name)));
+        }
+
+        let now = if found.is_file() {
+            File::open(&copy).and_then(|file| sum_of(&file))
+        } else if found.is_symlink() {
+            fs::read_link(&copy).map(|target| link_sum(target.as_os_str().as_bytes()))
+        } else {
+            // A socket or a FIFO holds no data.
+            return false;
+        };
+        is_modified(self.0.get(&key_of(path)), now.ok().as_ref())
+    }
+}
+
+/// Returns whether a node has written a file. `before` is its digest when it was received, and `now` is `None` if it is unreadable.
+fn is_modified(before: Option<&String>, now: Option<&String>) -> bool {
+    before.is_none_or(|before| before != UNFINISHED && now != Some(before))
+}
+
+/// Returns the key in [`Received`] for a path that is relative to the root of the copies.
+fn key_of(path: &Path) -> String {
+    format!("/{}", from_bytes(path.as_os_str().as_bytes()))
+}
+
+fn names_in(directory: &Path) -> io::Result<Vec<OsString>> {
+    fs::read_dir(directory)?.map(|entry| Ok(entry?.file_name())).collect()
+}
 
 /// Writes the files below `root`, and their digests to `record`. Existing files are updated in place, because running nodes have
-/// them mounted. Files that a node has modified are left unchanged.
+/// them mounted. Files that a node has created or modified are left unchanged.
 pub fn write(root: &Path, record: &Path, Archive { entries, bytes }: &Archive) -> Result<(), Failure> {
     let failed = |path: &Path, error: &dyn std::fmt::Display| {
         Failure::new(FAILED, format_args!("cannot write {}: {error}", path.display()))
@@ -124,8 +203,7 @@ pub fn write(root: &Path, record: &Path, Archive { entries, bytes }: &Archive) -
     fs::create_dir_all(root).map_err(|error| failed(root, &error))?;
     let top: OwnedFd = File::open(root).map_err(|error| failed(root, &error))?.into();
 
-    let known = fs::read(record).ok().and_then(|json| serde_json::from_slice(&json).ok());
-    let mut known: Record = known.unwrap_or_default();
+    let Received(mut known) = Received::load(record);
 
     let mut rest = &bytes[..];
     let mut put_all = || {
@@ -137,15 +215,18 @@ pub fn write(root: &Path, record: &Path, Archive { entries, bytes }: &Archive) -
             };
             let data = data.ok_or_else(|| failed(&path, &"the received data is truncated"))?;
 
-            let came = sum(entry.mode, data);
-            // Remove the digest first, so that an interrupted write is repeated next time.
             let before = known.remove(&entry.path);
-            if put(&top, &path, entry, data, before.as_ref()).map_err(|error| failed(&path, &error))? {
-                known.insert(entry.path.clone(), came);
+            let is_written = put(&top, &path, entry, data, before.as_ref()).map_err(|error| {
+                known.insert(entry.path.clone(), UNFINISHED.into());
+                failed(&path, &error)
+            })?;
+
+            if is_written {
+                known.insert(entry.path.clone(), entry.sum(data));
             } else {
                 warn(format_args!(
                     "{} has changed, but was not copied because a node modified its copy; run 'vswitchctl lab down' to \
-                     remove the modified copy",
+                     set the modified copy aside",
                     path.display()
                 ));
                 known.extend(before.map(|before| (entry.path.clone(), before)));
@@ -180,6 +261,10 @@ fn sum(mode: u32, data: &[u8]) -> String {
     format!("{:o} {}", mode & 0o777, digest(data))
 }
 
+fn link_sum(target: &[u8]) -> String {
+    format!("link {}", digest(target))
+}
+
 /// Opens the parent directory of a file, creating it if necessary. Also returns the file name.
 fn find<'a>(top: &OwnedFd, path: &'a Path) -> io::Result<(OwnedFd, &'a OsStr)> {
     let names: Vec<&OsStr> = path.iter().filter(|name| *name != "/").collect();
@@ -199,22 +284,33 @@ fn set_mode(parent: &OwnedFd, directory: &OsStr, mode: u32) -> io::Result<()> {
 
 /// Writes one copied file, unless its digest equals `before`, the digest of the previous copy. Returns false, without writing, if
 /// a lab node has modified the file. Symbolic links are never followed, because containers can write to these directories.
-fn put(
-    top: &OwnedFd,
-    path: &Path,
-    Entry { kind, mode, .. }: &Entry,
-    data: &[u8],
-    before: Option<&String>,
-) -> io::Result<bool> {
+fn put(top: &OwnedFd, path: &Path, entry: &Entry, data: &[u8], before: Option<&String>) -> io::Result<bool> {
+    let Entry { kind, mode, .. } = entry;
     let (parent, name) = find(top, path)?;
-    let came = sum(*mode, data);
+    let came = entry.sum(data);
+
+    let there = fstatat(&parent, name, AtFlags::AT_SYMLINK_NOFOLLOW);
+    let is_file = there.is_ok_and(|there| there.st_mode & SFlag::S_IFMT.bits() == SFlag::S_IFREG.bits());
+    if is_file && *kind != Kind::Directory {
+        if before == Some(&came) {
+            return Ok(true);
+        }
+
+        let now = open(&parent, name, OFlag::O_RDONLY).and_then(|file| sum_of(&file)).ok();
+        if now.as_ref() == Some(&came) {
+            return Ok(true);
+        }
+        if is_modified(before, now.as_ref()) {
+            return Ok(false);
+        }
+    }
 
     match kind {
         Kind::Directory => {
             let is_same = before == Some(&came) && mode & 0o700 == 0o700;
             // Ignore a failure to set the mode of a previously copied directory, because a lab node may have changed its owner.
             let set = if is_same { Ok(()) } else { set_mode(&parent, name, mode | 0o700) };
-            if before.is_none() { set.map(|()| true) } else { Ok(true) }
+            if before.is_none_or(|before| before == UNFINISHED) { set.map(|()| true) } else { Ok(true) }
         }
         Kind::Link(target) => {
             let target = OsString::from_vec(to_bytes(target));
@@ -225,25 +321,7 @@ fn put(
             Ok(true)
         }
         Kind::File(_) => {
-            let there = fstatat(&parent, name, AtFlags::AT_SYMLINK_NOFOLLOW);
-            let is_file =
-                there.is_ok_and(|there| there.st_mode & SFlag::S_IFMT.bits() == SFlag::S_IFREG.bits());
-            if is_file && before == Some(&came) {
-                return Ok(true);
-            }
-
-            let mut file = None;
-            if is_file {
-                let now = open(&parent, name, OFlag::O_RDONLY).and_then(|file| sum_of(&file)).ok();
-                if now.as_ref() == Some(&came) {
-                    return Ok(true);
-                }
-                if before.is_some() && now.as_ref() != before {
-                    return Ok(false);
-                }
-                file = open(&parent, name, OFlag::O_WRONLY).ok();
-            }
-
+            let file = if is_file { open(&parent, name, OFlag::O_WRONLY).ok() } else { None };
             let mut file = match file {
                 Some(file) => file,
                 None => {
@@ -369,6 +447,66 @@ mod tests {
         assert_eq!(copy(), ["2", "node"]);
         set(&cfg, 0o755);
         set(&there, 0o755);
+    }
+
+    #[test]
+    fn anything_that_a_node_wrote_counts_as_a_change() {
+        type Change = fn(&Path) -> io::Result<()>;
+        let changes: [(Change, bool); 8] = [
+            (|_| Ok(()), false),
+            (|copy| fs::remove_file(copy.join("sub/file")), false),
+            (|copy| fs::create_dir(copy.join("empty")), false),
+            (|copy| Ok(nix::unistd::mkfifo(&copy.join("pipe"), Mode::S_IRWXU)?), false),
+            (|copy| fs::write(copy.join("sub/file"), "2"), true),
+            (|copy| fs::write(copy.join("sub").join(OsStr::from_bytes(b"\xff")), ""), true),
+            (|copy| symlink("/", copy.join("new")), true),
+            (|copy| fs::remove_file(copy.join("link")).and_then(|()| symlink("x", copy.join("link"))), true),
+        ];
+
+        let from = tempfile::tempdir().unwrap();
+        let sources = ["results", "other"].map(|name| from.path().join(name));
+        for source in &sources {
+            fs::create_dir_all(source.join("sub")).unwrap();
+            fs::write(source.join("sub/file"), "1").unwrap();
+            symlink("sub/file", source.join("link")).unwrap();
+        }
+        let archive = read(&sources.iter().map(|source| source.to_str().unwrap()).collect()).unwrap();
+        let results = sources[0].strip_prefix("/").unwrap();
+
+        for (number, (change, is_data)) in changes.into_iter().enumerate() {
+            let to = tempfile::tempdir().unwrap();
+            let files = to.path().join("files");
+            let record = to.path().join("copied");
+            write(&files, &record, &archive).unwrap();
+            change(&files.join(results)).unwrap();
+
+            let changed = Received::load(&record).changed_sources(&files);
+            assert_eq!(changed, Vec::from_iter(is_data.then_some(results)), "{number}");
+            assert!(!Received::default().changed_sources(&files).is_empty());
+        }
+    }
+
+    #[test]
+    fn a_file_that_a_node_created_is_not_overwritten() {
+        let from = tempfile::tempdir().unwrap();
+        let to = tempfile::tempdir().unwrap();
+        let files = to.path().join("files");
+        let there = files.join(from.path().strip_prefix("/").unwrap());
+        let copy = || {
+            let archive = read(&[from.path().to_str().unwrap()].into()).unwrap();
+            write(&files, &to.path().join("copied"), &archive).unwrap();
+        };
+        copy();
+
+        fs::write(from.path().join("log"), "fetched earlier").unwrap();
+        symlink("log", from.path().join("latest")).unwrap();
+        for name in ["log", "latest"] {
+            fs::write(there.join(name), "node").unwrap();
+        }
+        copy();
+        for name in ["log", "latest"] {
+            assert_eq!(fs::read_to_string(there.join(name)).unwrap(), "node");
+        }
     }
 
     #[test]

@@ -43,7 +43,7 @@ Example: vswitchctl lab check --strict */*.clab.yml"
         /// Skip unreachable hosts and stop tracking them; their part of the lab is not removed
         #[arg(short, long)]
         force: bool,
-        /// Also remove the directory clab-LAB beside the topology file, and succeed if the lab does not exist
+        /// Also remove the directory clab-LAB beside the topology file and the files that nodes wrote on other hosts, and succeed if the lab does not exist
         #[arg(short, long)]
         cleanup: bool,
     },
