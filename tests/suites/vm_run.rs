@@ -17,6 +17,7 @@ mod first_steps;
 mod ownership;
 mod random;
 mod red_hat;
+mod removal;
 
 const FILE: &str = "/tmp/x.clab.yml";
 
@@ -223,7 +224,7 @@ fn virtual_machines_are_listed_and_removed() {
     let disks = || files(&lab).matches(".qcow2").count();
     assert_eq!(lab.ok(&["vm", "rm", "r1", "added"]), "r1\nadded\n");
     assert_eq!(disks(), 2);
-    lab.ok(&["rm", "r3"]);
+    lab.ok(&["vm", "rm", "r3"]);
     assert_eq!(disks(), 1);
     lab.ok(&["rm", "-f", "r2"]);
     assert_eq!(files(&lab), "");

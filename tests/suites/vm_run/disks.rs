@@ -74,7 +74,7 @@ fn a_guest_outlives_its_image_and_gets_new_hardware() {
     run(&lab, "r2", &["--disk-size=1g", "--network=net", "/tmp/b.img"], "A1");
     assert_eq!(disks(&lab), "r1 attached 20.0GiB\nr2 attached 1.0GiB\n");
     assert_eq!(lab.sh("rm /tmp/?.img; stat -c %h /tmp/vswitch-labs/.vms-*/*/disk/image"), "2\n2\n");
-    lab.ok(&["rm", "r1"]);
+    lab.ok(&["vm", "rm", "r1"]);
     assert_says(&lab.fails(&["update", "--disk-size=5m", "r2"], 2), &["cannot shrink", "1024 MiB"]);
     lab.ok(&["update", "--disk-size=3g", "--cpus=2", "-m32m", "r2"]);
     lab.ok(&["network", "disconnect", "net", "r2"]);
@@ -88,7 +88,7 @@ fn a_guest_outlives_its_image_and_gets_new_hardware() {
         assert_eq!(refused.code, 1);
         assert_says(&refused.stderr, &["QEMU of r2 did not start", "has format 2"]);
     }
-    lab.ok(&["rm", "r2"]);
+    lab.ok(&["vm", "rm", "r2"]);
     assert_eq!(files(&lab), "");
 }
 
@@ -186,7 +186,7 @@ fn a_failed_copy_leaves_nothing_behind() {
         let code = copying.wait();
         if signal == "KILL" {
             run(&lab, "next", &["/tmp/a.img"], "A1");
-            lab.ok(&["rm", "next"]);
+            lab.ok(&["vm", "rm", "next"]);
         } else {
             assert!(code == 130 && copying.output().contains("interrupted"), "{code} {}", copying.output());
         }

@@ -92,7 +92,7 @@ fn the_backup_of_a_uefi_guest_keeps_its_variables() {
     guest::wait_for_boot(&lab, "r1", &["#@", "PXE"]);
     lab.ok(&["stop", "-t0", "r1"]);
     lab.sh("cp -a /tmp/vswitch-labs/.vms-*/* /tmp/backup");
-    lab.ok(&["rm", "r1"]);
+    lab.ok(&["vm", "rm", "r1"]);
     let checksums =
         |directory: &str| lab.sh(&format!("cd {directory}/disk; cksum uefi-code.fd uefi-variables.fd"));
     // The guest is paused, so that it cannot change its variables.

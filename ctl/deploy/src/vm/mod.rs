@@ -41,7 +41,7 @@ pub use manage::{Changes, DiskRow, disks, record_name, remove_disk, start, updat
 pub use relay::relay;
 pub(crate) use relay::remove_all as remove_relays;
 pub use ssh::{Login, TIMEOUT_S, proxy, ssh, ssh_config};
-pub use standalone::{cleanup, own_directory, removal_call, remove, remove_with_disk, run};
+pub use standalone::{cleanup, own_directory, removal_call, remove, remove_container, run};
 pub(crate) use supervisor::await_qemu;
 pub use supervisor::{KVM_FAILED, kvm_failure, supervise};
 

@@ -1,7 +1,7 @@
 //! Creates and removes the virtual machines of `vswitchctl vm run`, which belong to no lab.
 //!
 //! vswitchd does not know their directories, so the command that removes a virtual machine deletes its directory. A directory that
-//! no container names may belong to a lost store, and stays unless its virtual machine was run with `--rm`.
+//! no container names may belong to a lost store, and stays unless it was created with `--rm`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -29,7 +29,7 @@ use crate::disk::{self, Base, Disk, DiskError, Header, Image, Settings, Store, l
 /// Interval between checks whether a virtual machine that has exited was removed.
 const POLL: Duration = Duration::from_millis(200);
 
-/// The file that marks the directory of a virtual machine that was run with `--rm`.
+/// The file that marks the directory that `vm run --rm` has created.
 const AUTO_REMOVE: &str = "auto-remove";
 
 /// Default size of a disk. It takes up space only as the guest writes.
@@ -97,7 +97,9 @@ pub async fn run(
     }
     .await;
 
-    if started.is_ok() && request.auto_remove {
+    // `--rm` deletes only a disk that this command has created.
+    let is_temporary = request.auto_remove && reused.is_none();
+    if started.is_ok() && is_temporary {
         fs::write(&marker, "").unwrap_or_else(|error| warn(failed(&marker, &error)));
     }
     let is_unwanted = started.is_err() && reused.is_none();
@@ -105,7 +107,7 @@ pub async fn run(
     drop(lock);
 
     match &started {
-        Ok(created) if request.auto_remove => spawn_cleanup(client, &created.id).unwrap_or_else(warn),
+        Ok(created) if is_temporary => spawn_cleanup(client, &created.id).unwrap_or_else(warn),
         _ if is_unwanted => remove_directories(client, Some(&disk.0)).await.unwrap_or_else(warn),
         _ => {}
     }
@@ -225,7 +227,7 @@ pub fn removal_call(container: &api::Container, force: bool) -> Call {
     Call::delete(&["containers", &container.id]).query("force", &force.to_string()).query("unclaimed", "true")
 }
 
-/// Returns the directory that [`remove_with_disk`] deletes with a container. The disk of a lab node belongs to its lab.
+/// Returns the directory that is deleted with a container. The disk of a lab node belongs to its lab.
 pub fn own_directory(container: &api::Container) -> Option<&Path> {
     let own = &container.config.labels;
     if own.contains_key(labels::LAB) && own.contains_key(labels::NODE) {
@@ -234,12 +236,27 @@ pub fn own_directory(container: &api::Container) -> Option<&Path> {
     own.get(labels::VM_DIRECTORY).map(Path::new)
 }
 
-/// Removes a container, and its disk if it is a virtual machine of `vm run`.
-pub async fn remove_with_disk(
+/// Removes a container for `rm`. Without `force`, it refuses a virtual machine of `vm run`, because `rm $(ps -aq)` is a common way
+/// to remove stopped containers, and would delete the disks of all stopped guests.
+pub async fn remove_container(
     client: &Client,
     container: &api::Container,
     force: bool,
 ) -> Result<(), Failure> {
+    if !force && own_directory(container).is_some() && is_supervisor(&container.config.cmd) {
+        let name = container.name.trim_start_matches('/');
+        return Err(Failure::new(
+            CONFLICT,
+            format_args!(
+                "{name} is a virtual machine; to remove it and delete its disk, run: vswitchctl vm rm {name}"
+            ),
+        ));
+    }
+    remove_with_disk(client, container, force).await
+}
+
+/// Removes a container, and its disk if it is a virtual machine of `vm run`.
+async fn remove_with_disk(client: &Client, container: &api::Container, force: bool) -> Result<(), Failure> {
     client.perform_warned(removal_call(container, force)).await?;
 
     if let Some(directory) = own_directory(container) {

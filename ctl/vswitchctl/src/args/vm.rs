@@ -159,7 +159,7 @@ pub struct VmRunArgs {
     /// Restart policy to apply when QEMU exits: no, on-failure[:N], always or unless-stopped
     #[arg(long, value_name = "POLICY", value_parser = amounts::restart)]
     pub restart: Option<RestartPolicy>,
-    /// Automatically remove the virtual machine and its disk when it shuts down
+    /// Automatically remove the virtual machine when it shuts down, and its disk unless that existed before
     #[arg(long)]
     pub rm: bool,
     /// Seconds to wait for the guest to shut down before killing it; -1 to wait indefinitely [default: 60]

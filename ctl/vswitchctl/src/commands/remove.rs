@@ -11,7 +11,7 @@ use tokio::sync::RwLock;
 use tokio::task::JoinHandle;
 use vswitch_cli::interrupt::{catch_interrupt, interrupted, stopped};
 use vswitch_client::Error;
-use vswitch_deploy::vm::{own_directory, removal_call, remove_with_disk};
+use vswitch_deploy::vm::{own_directory, removal_call, remove_container};
 use vswitch_proto::api::{Container, ErrorKind, LimitsInfo};
 
 use super::outcome::{Outcomes, for_each};
@@ -52,7 +52,7 @@ pub async fn containers(client: &Client, names: Vec<String>, force: bool) -> Res
     if names.len() == 1 {
         let remove = async |name: &str| {
             let found = client.fetch(Call::get(&["containers", name])).await?;
-            remove_with_disk(client, &found, force).await
+            remove_container(client, &found, force).await
         };
         return for_each(names, remove).await;
     }
@@ -95,7 +95,7 @@ impl Removals<'_> {
             match found {
                 Ok(found) if self.may_overlap(&found) => self.start(name, found),
                 Ok(found) => {
-                    self.outcomes.report(&name, remove_with_disk(self.client, &found, self.force).await)?;
+                    self.outcomes.report(&name, remove_container(self.client, &found, self.force).await)?;
                 }
                 Err(failure) => self.outcomes.note(Err(failure))?,
             }
