@@ -46,7 +46,7 @@ fn disk() -> Vec<u8> {
 }
 
 /// Returns an empty qcow2 image of 1 MiB that has a backing file.
-fn overlay(backing: &str) -> Vec<u8> {
+pub fn overlay(backing: &str) -> Vec<u8> {
     // The magic number, version 2, the place of the backing file's name, clusters of 64 KiB, the size, no encryption, an L1 table in
     // the second cluster, a refcount table in the third, and no snapshots.
     let header: [u32; 18] = [
@@ -76,14 +76,16 @@ fn overlay(backing: &str) -> Vec<u8> {
     image
 }
 
-/// Writes a disk that consists of four files in directories that containers do not see. One path is a symbolic link.
+/// Writes a disk that consists of four files in a directory that containers do not see. Two paths are symbolic links.
 fn write_disk(lab: &Lab) {
     let descriptor =
         "version=1\nCID=1\nparentCID=ffffffff\ncreateType=\"monolithicFlat\"\nRW 2048 FLAT \"data,1\" 0\n";
-    lab.sh("mkdir /run/images; ln -s /run/images/data /run/images/data,1");
+    lab.sh(
+        "mkdir /run/images; ln -s /run/images/data /run/images/data,1; ln -s /run/images/top /tmp/disk.qcow2",
+    );
     for (path, content) in [
-        ("/tmp/disk.qcow2", overlay("beside.qcow2")),
-        ("/tmp/beside.qcow2", overlay("/run/images/base.vmdk")),
+        ("/run/images/top", overlay("/run/images/beside.qcow2")),
+        ("/run/images/beside.qcow2", overlay("base.vmdk")),
         ("/run/images/base.vmdk", descriptor.into()),
         ("/run/images/data", disk()),
     ] {

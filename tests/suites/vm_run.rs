@@ -14,6 +14,7 @@ use vswitch_tests::{Cluster, Host, Lab, guest};
 
 mod disks;
 mod first_steps;
+mod images;
 mod ownership;
 mod random;
 mod red_hat;

@@ -29,7 +29,7 @@ use crate::create::Creator;
 use crate::directory::{Directory, labs, watcher_problem};
 use crate::discovery::Discovery;
 use crate::engine::{default_runtime, installed};
-use crate::file::{check, check_path};
+use crate::file::check;
 use crate::json_lines::{line, receive};
 use crate::ownership::Claimant;
 use crate::protocol::{Definition, Hello, HostState, Request, Response};
@@ -133,8 +133,8 @@ impl Agent {
                     warn_if_shared(&definition.lab, definition.runtime.unwrap_or_else(default_runtime)).await;
                 }
             }
-            Request::RemoveDisks => self.delete_disks(&self.own_disks()?)?,
-            Request::DeleteDisks(directories) => self.delete_disks(&directories)?,
+            Request::RemoveDisks => self.delete_disks(&self.own_disks()?).await?,
+            Request::DeleteDisks(directories) => self.delete_disks(&directories).await?,
             Request::RecordOwner(directories) => {
                 if let Some(owner) = self.definition.as_ref().map(Definition::owner) {
                     let disks = nodes::find_disks(&self.locked()?.vms(), &directories);
@@ -157,10 +157,12 @@ impl Agent {
         Ok(claimant.select(None, "", &HostState { statuses, disks, ..HostState::default() }))
     }
 
-    fn delete_disks(&self, directories: &[String]) -> Result<(), Failure> {
+    async fn delete_disks(&self, directories: &[String]) -> Result<(), Failure> {
         // A lab that is about to be created again needs its images.
         for node in self.creator.iter().flat_map(|creator| creator.lab.nodes.values()) {
-            node.extras.vm.iter().try_for_each(|vm| check_path(&node.name, &vm.disk))?;
+            if let Some(vm) = &node.extras.vm {
+                nodes::check_image(&node.name, vm).await?;
+            }
         }
         for disk in nodes::find_disks(&self.locked()?.vms(), directories) {
             let has_data = !disk.overlays().is_empty();

@@ -16,6 +16,11 @@ pub enum DiskError {
     Image(String, String),
     #[error("{0} is {1}, not a disk image; {2}")]
     NotAnImage(String, &'static str, &'static str),
+    #[error(
+        "the image {0} would give its guest the contents of {1:?}, which is not a visible file in the image's folder; if you trust \
+         the image, merge it into one file with 'qemu-img convert -O qcow2 IMAGE NEW'"
+    )]
+    ForeignFile(String, String),
     #[error("the image {0} changed while it was being read; try again when it is complete")]
     Changing(String),
     #[error(
@@ -41,7 +46,10 @@ pub enum DiskError {
 impl From<DiskError> for Failure {
     fn from(error: DiskError) -> Failure {
         let code = match error {
-            DiskError::NotAnImage(..) | DiskError::Shrink(_) | DiskError::TooLarge(_) => USAGE,
+            DiskError::NotAnImage(..)
+            | DiskError::ForeignFile(..)
+            | DiskError::Shrink(_)
+            | DiskError::TooLarge(_) => USAGE,
             DiskError::Changed(..) | DiskError::InUse(_) => CONFLICT,
             _ => FAILED,
         };

@@ -54,16 +54,10 @@ pub struct Image {
 }
 
 impl Image {
-    /// Opens an image for a guest that has these additional QEMU `options`.
+    /// Opens an image for a guest that has these additional QEMU `options`. Unless a disk was already created from it, the caller
+    /// must first [check the files that it names](super::check_references).
     pub async fn open(qemu: &str, path: &str, options: &[String]) -> Result<Image, DiskError> {
-        let kind = fs::metadata(path).map_err(at(path))?.file_type();
-        if !kind.is_file() && !kind.is_block_device() {
-            return Err(DiskError::NotAnImage(
-                path.into(),
-                "a directory or special file",
-                "specify a regular file",
-            ));
-        }
+        check_file_type(path)?;
 
         let failed = |reason| DiskError::Image(path.into(), reason);
         let mut qmp = Qmp::start(qemu, path.as_ref(), "readonly=on").await.map_err(failed)?;
@@ -196,6 +190,18 @@ impl Image {
             Err(DiskError::Changing(self.origin.path))
         }
     }
+}
+
+pub(super) fn check_file_type(path: &str) -> Result<(), DiskError> {
+    let kind = fs::metadata(path).map_err(at(path))?.file_type();
+    if !kind.is_file() && !kind.is_block_device() {
+        return Err(DiskError::NotAnImage(
+            path.into(),
+            "a directory or special file",
+            "specify a regular file",
+        ));
+    }
+    Ok(())
 }
 
 fn stamp(files: &[String]) -> Result<String, DiskError> {

@@ -19,6 +19,7 @@ mod error;
 mod image;
 pub mod legacy;
 mod qmp;
+mod references;
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind};
@@ -42,6 +43,7 @@ pub use error::DiskError;
 use error::at;
 pub use image::{COPY, Image, Origin};
 use qmp::Qmp;
+pub use references::check_references;
 
 /// Version of the directory's format. Raise it for any change that this version could not safely ignore.
 const FORMAT: u64 = 1;

@@ -16,6 +16,7 @@ use super::{add_qemu, check_vvfat, find, find_qemu};
 use crate::discovery::NodeStatus;
 use crate::disk::{self, Base, Disk, Image, OWNER, Settings, Store, legacy};
 use crate::disk_owner::{DiskStatus, Owner};
+use crate::file::check_path;
 
 #[derive(Debug)]
 pub struct Vms {
@@ -109,7 +110,7 @@ impl Vms {
 
         let path = &settings.vm.disk;
         let current = disk.exists().then(|| disk.read()).transpose()?;
-        let aside = |digest: &str| Disk(self.parent.join(format!("old-{node}-{digest:.16}")));
+        let aside = |digest: &str| Disk(self.parent.join(aside_name(node, digest)));
         let has_old_format = matches!(legacy::overlay_for(disk, path), Ok(Some(_)));
         match current.as_ref().filter(|_| !has_old_format) {
             Some(current) if current.image.digest == image.origin.digest => return Ok(()),
@@ -123,10 +124,7 @@ impl Vms {
         }
 
         // The image may have been updated in place since the disk was created.
-        let had_path = |old: &Disk| {
-            old.read()
-                .is_ok_and(|found| *old == aside(&found.image.digest) && found.settings.vm.disk == *path)
-        };
+        let had_path = |old: &Disk| node_of(old) == node && was_set_aside_for(old, path);
         let same_content = aside(&image.origin.digest);
         let earlier = disk::children(&self.parent)
             .map(Disk)
@@ -256,10 +254,43 @@ pub fn find_disks(parent: &Path, directories: &[String]) -> Vec<Disk> {
 /// Opens a node's image. Returns `None` if the image is missing or was damaged, but the node has a disk.
 async fn open_image(disk: &Disk, vm: &Vm, options: &[String]) -> Result<Option<Image>, Failure> {
     let is_optional = |before: &str| is_same_place(before, &vm.disk) || !Path::new(&vm.disk).exists();
-    match Image::open(&find_qemu()?, &vm.disk, options).await {
+    let qemu = find_qemu()?;
+    let opened = async {
+        if !has_used_image(disk, &vm.disk) {
+            disk::check_references(&qemu, &vm.disk).await?;
+        }
+        Image::open(&qemu, &vm.disk, options).await
+    };
+    match opened.await {
         Err(_) if disk.read().is_ok_and(|found| is_optional(&found.settings.vm.disk)) => Ok(None),
         opened => Ok(Some(opened?)),
     }
+}
+
+/// Returns whether a node has a disk for an image that is not its current one: one that was set aside, or one of the old format. The
+/// image is then opened only to get that disk back.
+fn has_used_image(disk: &Disk, image: &str) -> bool {
+    let siblings = disk.0.parent().into_iter().flat_map(disk::children).map(Disk);
+    let mut aside = siblings.filter(|other| other != disk && node_of(other) == node_of(disk));
+    aside.any(|other| was_set_aside_for(&other, image))
+        || matches!(legacy::overlay_for(disk, image), Ok(Some(_)))
+}
+
+/// Returns whether a disk was set aside when its node stopped using the image with this path.
+fn was_set_aside_for(old: &Disk, image: &str) -> bool {
+    old.read().is_ok_and(|found| {
+        old.0.ends_with(aside_name(node_of(old), &found.image.digest)) && found.settings.vm.disk == image
+    })
+}
+
+fn aside_name(node: &str, digest: &str) -> String {
+    format!("old-{node}-{digest:.16}")
+}
+
+/// Checks that a new disk may be created from a node's image.
+pub async fn check_image(node: &str, vm: &Vm) -> Result<(), Failure> {
+    check_path(node, &vm.disk)?;
+    Ok(disk::check_references(&find_qemu()?, &vm.disk).await?)
 }
 
 /// Returns whether an image has the path that it had `before`, except that its folder may have been renamed.

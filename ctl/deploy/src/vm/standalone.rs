@@ -145,6 +145,12 @@ async fn create_disk(root: &Path, disk: &Disk, source: &str, settings: &mut Sett
         }
     };
 
+    // An overlay of the old format has the user's image as its backing file.
+    let has_old_format = other.0.is_dir() && !other.exists();
+    if !has_old_format {
+        disk::check_references(&settings.qemu, &settings.vm.disk).await?;
+    }
+
     let mut image = Image::open(&settings.qemu, &settings.vm.disk, &settings.options).await?;
     disk::check_size(settings.vm.disk_bytes, image.bytes)?;
     settings.vm.disk_bytes.get_or_insert(DISK_BYTES.max(image.bytes));
