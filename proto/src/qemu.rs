@@ -4,9 +4,12 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
 use core::fmt;
+use core::net::IpAddr;
 
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
+use crate::api::Route;
 use crate::command::SocketProtocol;
 use crate::id::MacAddr;
 
@@ -49,6 +52,18 @@ pub struct Device {
     pub has_dhcp4: bool,
     /// Whether the network gives the guest an IPv6 address.
     pub has_dhcp6: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub static_config: Option<StaticConfig>,
+}
+
+/// The addresses of a device on a LAN that the LAN's DHCP server does not know, with the settings that a lease would have.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct StaticConfig {
+    pub addresses: Vec<IpNet>,
+    /// Includes the default routes. An unspecified gateway marks an on-link route.
+    pub routes: Vec<Route>,
+    pub dns_servers: Vec<IpAddr>,
+    pub domains: Vec<String>,
 }
 
 /// Returns whether a container's command is `vswitchctl vm supervise`, which runs QEMU.

@@ -5,6 +5,8 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
+use vswitch_proto::api::Route;
+use vswitch_proto::qemu::StaticConfig;
 
 use crate::digest;
 use crate::hosts::normalize;
@@ -48,9 +50,16 @@ impl Seed {
 
         let user_data = vm.user_data.clone().unwrap_or_else(|| "#cloud-config\n{}\n".into());
         // The keys and the links are left out, so that changing them does not run the user data again.
-        let instance_id =
-            digest(json!([full_name, network, user_data, normalize(&vm.disk)]).to_string().as_bytes());
-        let instance_id = format!("vswitch-{instance_id}");
+        let mut identity =
+            vec![json!(full_name), network.clone(), json!(user_data), json!(normalize(&vm.disk))];
+
+        for (number, device) in managed() {
+            let Some(config) = &device.static_config else { continue };
+            // cloud-init configures the network only for a new instance, and the guest must not keep an address that it has lost.
+            identity.push(json!([config.addresses, config.routes]));
+            configure_statically(&mut network["ethernets"][format!("eth{number}")], &device.network, config);
+        }
+        let instance_id = format!("vswitch-{}", digest(json!(identity).to_string().as_bytes()));
 
         // Settings that were added later must stay out of the instance ID, or every existing guest would count as a new one.
         use_mac_as_client_id(&mut network);
@@ -66,6 +75,30 @@ impl Seed {
         ];
         Seed { instance_id, files }
     }
+}
+
+/// Replaces DHCP with static addresses in the `settings` of an interface, for the IP versions that have one.
+fn configure_statically(settings: &mut Value, network: &str, config: &StaticConfig) {
+    for address in &config.addresses {
+        settings[if address.addr().is_ipv4() { "dhcp4" } else { "dhcp6" }] = false.into();
+    }
+    settings["addresses"] = json!(config.addresses);
+    settings["routes"] = config.routes.iter().map(route_settings).collect();
+
+    let search = Vec::from_iter([network].into_iter().chain(config.domains.iter().map(String::as_str)));
+    settings["nameservers"] = json!({"search": search, "addresses": config.dns_servers});
+}
+
+fn route_settings(route: &Route) -> Value {
+    let mut settings = if route.gateway.is_unspecified() {
+        json!({"to": route.destination, "scope": "link"})
+    } else {
+        json!({"to": route.destination, "via": route.gateway})
+    };
+    if let Some(metric) = route.metric {
+        settings["metric"] = metric.into();
+    }
+    settings
 }
 
 /// Makes the guest send the same DHCP client ID as vswitchd, which leases the guest's address on a LAN before the guest boots. By
@@ -103,6 +136,7 @@ mod tests {
             is_server: false,
             has_dhcp4: true,
             has_dhcp6,
+            static_config: None,
         }
     }
 
@@ -128,6 +162,24 @@ mod tests {
         assert_eq!(seed("r2", two_devices(), Some(user_data)).instance_id, "vswitch-49a0dbdeebefb5d8");
 
         assert_eq!(seed("r3", Vec::new(), None).instance_id, "vswitch-9d8ffd7e1e371d4a");
+    }
+
+    #[test]
+    fn a_guest_is_configured_again_for_another_address_but_not_for_another_dns_server() {
+        let instance_id = |address: &str, server: &str| {
+            let mut devices = two_devices();
+            devices[1].static_config = Some(StaticConfig {
+                addresses: vec![address.parse().unwrap()],
+                dns_servers: vec![server.parse().unwrap()],
+                ..StaticConfig::default()
+            });
+            seed("r2", devices, None).instance_id
+        };
+
+        let first = instance_id("10.8.0.53/24", "10.8.0.1");
+        assert_eq!(first, instance_id("10.8.0.53/24", "10.8.0.2"));
+        assert_ne!(first, instance_id("10.8.0.54/24", "10.8.0.1"));
+        assert_ne!(first, seed("r2", two_devices(), None).instance_id);
     }
 
     #[test]

@@ -255,6 +255,7 @@ topology:
         is_wire: false,
         has_dhcp4: true,
         has_dhcp6: false,
+        static_config: None,
     };
     let devices = vm::by_position(vec![device("eth2", 1442), device("eth0", 1500)]);
     let (command, warnings) = node.extras.vm.as_ref().unwrap().options("a", qemu, &devices, &[]);

@@ -579,7 +579,8 @@ fn can_use_route(interface: &Interface, route: &Route) -> bool {
         && interface.addresses().all(|own| own != route.gateway)
 }
 
-fn with_prefix(network: &Network, address: IpAddr) -> IpNet {
+/// Returns an interface's address with the prefix length of its subnet.
+pub fn with_prefix(network: &Network, address: IpAddr) -> IpNet {
     let pool = network.pool(address.is_ipv6()).expect("an address comes from a pool of its family");
     IpNet::new(address, pool.subnet.prefix_len()).expect("a subnet's prefix length fits its family")
 }

@@ -25,6 +25,7 @@ mod names;
 mod power_cut;
 pub mod security;
 mod servers;
+mod static_guests;
 
 const RANGE: [&str; 2] = ["--subnet=10.8.0.0/24", "--ip-range=10.8.0.192/28"];
 

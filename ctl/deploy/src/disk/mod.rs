@@ -88,6 +88,10 @@ pub struct Description {
     format: u64,
     pub image: Origin,
     pub settings: Settings,
+    /// Whether the seed may give the guest static addresses. That would change the instance ID, and so the host keys, of a guest that
+    /// version 1.0.0-rc.1 or earlier created.
+    #[serde(default)]
+    pub takes_static_addresses: bool,
 }
 
 impl Description {
@@ -317,7 +321,8 @@ impl Store {
 
         let image = image.close().await?;
         write(&path.join(ORIGIN), json!(image).to_string().as_bytes())?;
-        Description { format: FORMAT, image, settings }.write(path)?;
+        let takes_static_addresses = !matches!(base, Base::Overlay(_));
+        Description { format: FORMAT, image, settings, takes_static_addresses }.write(path)?;
 
         for file in [copy, path.join(OVERLAY), path.clone()] {
             tokio::fs::File::open(file).await.map_err(failed)?.sync_all().await.map_err(failed)?;

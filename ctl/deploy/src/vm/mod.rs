@@ -71,7 +71,8 @@ async fn add_qemu(
 
     let Settings { vm, options, hostname, .. } = &settings;
     let qemu = probe_qemu(&settings.qemu).await?;
-    let devices = devices_of(client, request, vm.sockets(qemu).connect).await?;
+    let takes_static_addresses = vm.needs_seed(options) && disk.read()?.takes_static_addresses;
+    let devices = devices_of(client, request, vm.sockets(qemu).connect, takes_static_addresses).await?;
     // vswitchd replaces this at each start, unless it is an older version.
     request.env.push(format!("{}={}", qemu::DEVICES_VARIABLE, serde_json::json!(devices)));
 
@@ -158,7 +159,12 @@ fn run_own_program(request: &mut Run, arguments: impl IntoIterator<Item = String
 }
 
 /// Returns the network devices for the networks of a request.
-async fn devices_of(client: &Client, request: &Run, is_server: bool) -> Result<Vec<Device>, Failure> {
+async fn devices_of(
+    client: &Client,
+    request: &Run,
+    is_server: bool,
+    takes_static_addresses: bool,
+) -> Result<Vec<Device>, Failure> {
     let mut devices = Vec::new();
     for wanted in &request.networks {
         let Some((interface, mac)) = wanted.endpoint.interface.as_ref().zip(wanted.endpoint.mac) else {
@@ -166,7 +172,7 @@ async fn devices_of(client: &Client, request: &Run, is_server: bool) -> Result<V
         };
         let network = await_network(client, &wanted.network).await?;
         let has_addresses = !network.wire && network.ipam.driver != "null";
-        if has_addresses && network.enable_ipv4 {
+        if has_addresses && network.enable_ipv4 && !takes_static_addresses {
             warn_of_unleased_address(&network, wanted.endpoint.ipv4, mac);
         }
 
@@ -179,6 +185,7 @@ async fn devices_of(client: &Client, request: &Run, is_server: bool) -> Result<V
             has_dhcp4: has_addresses && network.enable_ipv4,
             has_dhcp6: has_addresses && network.enable_ipv6,
             network: network.name,
+            static_config: None,
         });
     }
     Ok(devices)

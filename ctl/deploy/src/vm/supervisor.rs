@@ -77,11 +77,14 @@ async fn prepare(disk: &Disk) -> Result<(String, Vec<String>), Failure> {
     let program = if Path::new(qemu).exists() { qemu.clone() } else { find_qemu()? };
 
     let devices = serde_json::from_str(&std::env::var(DEVICES_VARIABLE).unwrap_or_default());
-    let devices =
+    let mut devices =
         by_position(devices.map_err(|error| Failure::usage(format_args!("{DEVICES_VARIABLE}: {error}")))?);
     let (mut words, _) = vm.options(hostname, probe_qemu(&program).await?, &devices, options);
 
     disk.update_overlay(&program).await?;
+    if !description.takes_static_addresses {
+        devices.values_mut().for_each(|device| device.static_config = None);
+    }
     if vm.needs_seed(options) {
         // The guest's identity depends on the first path of its image, and must survive a rename.
         let vm = Vm { disk: description.image.path.clone(), ..vm.clone() };

@@ -70,7 +70,6 @@ pub async fn launch(control: &Control, id: &ContainerId, watch: impl FnOnce(Shim
         network_of: None,
         cgroup: None,
     };
-    launch.spec.env.extend(devices_variable(&control.daemon, seen.view(), container));
     if let Some(owner) = spec.network_of {
         share_network(control, &mut launch, &owner)?;
     }
@@ -89,6 +88,7 @@ pub async fn launch(control: &Control, id: &ContainerId, watch: impl FnOnce(Shim
             (hosts, resolv_conf::generate(daemon, &copy, way))
         };
 
+        launch.spec.env.extend(devices_variable(daemon, daemon.snapshot().view(), &copy));
         launch.spec = with_current_paths(launch.spec);
         add_socket_volume(config, &mut launch)?;
         prepare(config, launch, &hosts, &resolv_conf, copy.restarts > 0)

@@ -1,20 +1,24 @@
 //! Updates the container of a virtual machine at each start. Its first process, `vswitchctl vm supervise`, builds QEMU's command
 //! line but has no access to the API.
 
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
+use ipnet::{IpNet, Ipv6Net};
+use vswitch_proto::api::Route;
 use vswitch_proto::command::{Bind, LabSpec, NetworkKind};
-use vswitch_proto::qemu::{self, DISK_IN_CONTAINER, Device, SEED_IN_CONTAINER};
+use vswitch_proto::qemu::{self, DISK_IN_CONTAINER, Device, SEED_IN_CONTAINER, StaticConfig};
 use vswitch_proto::text::from_bytes;
 
+use crate::host::name_servers::{listed, read_resolv_conf_for_namespace};
 use crate::shared::Daemon;
 use vswitch_runtime::{find_shim, path_in};
-use vswitch_state::{Container, View};
+use vswitch_state::{Container, Interface, Network, Uplink, View, plan};
 
 /// Path of vswitchctl in the container.
 const PROGRAM: &str = "/run/vswitch-supervisor/vswitchctl";
 
-/// Returns the environment variable that describes the current endpoints of a virtual machine.
+/// Returns the environment variable that describes the current endpoints of a virtual machine. May block.
 pub fn devices_variable(daemon: &Daemon, view: View<'_>, container: &Container) -> Option<String> {
     let sockets = container.lab().filter(|spec| qemu::is_supervisor(&spec.command))?.sockets?;
     let devices = view.interfaces_of(&container.id).filter_map(|(endpoint, interface)| {
@@ -28,11 +32,46 @@ pub fn devices_variable(daemon: &Daemon, view: View<'_>, container: &Container) 
             is_server: sockets.connect,
             has_dhcp4: network.pools.iter().any(|pool| pool.gateway.is_ipv4()),
             has_dhcp6: network.pools.iter().any(|pool| pool.gateway.is_ipv6()),
+            static_config: static_config(daemon, view, container, network, interface),
         })
     });
 
     let json = serde_json::to_string(&Vec::from_iter(devices)).expect("devices are plain data");
     Some(format!("{}={json}", qemu::DEVICES_VARIABLE))
+}
+
+/// Returns the settings that a container would get for those addresses of an interface that the guest cannot lease. May block.
+fn static_config(
+    daemon: &Daemon,
+    view: View<'_>,
+    container: &Container,
+    network: &Network,
+    interface: &Interface,
+) -> Option<StaticConfig> {
+    let is_leased = container.attachment(&network.id)?.uses_dhcp;
+    let is_static = |ip: IpAddr| ip.is_ipv6() || !is_leased;
+    let addresses = interface.addresses().filter(|ip| is_static(*ip));
+    let addresses: Vec<IpNet> = addresses.map(|ip| plan::with_prefix(network, ip)).collect();
+    if network.uplink() != Uplink::Lan || addresses.is_empty() {
+        return None;
+    }
+
+    let mut routes = plan::static_routes(view, network, interface);
+    for default in
+        plan::routes(view, &container.id).iter().filter(|route| route.interface == interface.name())
+    {
+        let any = if default.gateway.is_ipv6() { IpNet::V6(Ipv6Net::default()) } else { IpNet::default() };
+        routes.push(Route { destination: any, gateway: default.gateway, metric: None });
+    }
+    routes.retain(|route| is_static(route.gateway));
+
+    let mut config = StaticConfig { addresses, routes, ..StaticConfig::default() };
+    if !is_leased {
+        let servers = listed(&read_resolv_conf_for_namespace(daemon, container));
+        config.dns_servers = servers.iter().map(SocketAddr::ip).collect();
+        config.domains = daemon.dhcp_leases.settings(network, interface.mac).domains;
+    }
+    Some(config)
 }
 
 /// Replaces the paths that may have changed since a virtual machine was created. Other containers are left alone. May block.

@@ -124,6 +124,17 @@ sed -i s/PermanentMACAddress/MACAddress/ /run/systemd/network/*.network
 mount -o remount,bind,ro /sys
 exec /usr/lib/systemd/systemd-networkd";
 
+/// Lets another machine take over the seed and the MAC address of `vm`, because an emulated guest would take minutes to boot.
+pub fn apply_seed(lan: &Lan, stand_in: &Host) -> Process {
+    let lab = lan.host(0);
+    let seed = lab.file("vm", "/run/vswitch-guest/seed/network-config");
+    fs::copy(seed, stand_in.path("/tmp/network-config")).unwrap();
+    let mac = lab.mac("vm", "lan");
+    lan.cluster.connect(1, stand_in);
+    stand_in.sh(&format!("ip address flush u0; ip link set u0 down; ip link set u0 name eth0 address {mac}"));
+    Process::spawn(stand_in, &["sh", "-ec", CONFIGURE_FROM_SEED])
+}
+
 #[test]
 fn a_guest_with_systemd_networkd_gets_the_address_of_its_endpoint() {
     if !guest::is_available() {
@@ -139,13 +150,7 @@ fn a_guest_with_systemd_networkd_gets_the_address_of_its_endpoint() {
     let address = lab.address("vm", "lan");
     lan.wait_for_lease(&[&address], true);
 
-    // An emulated guest would take minutes to boot, so another machine takes over its seed and its MAC address.
-    let seed = lab.file("vm", "/run/vswitch-guest/seed/network-config");
-    fs::copy(seed, stand_in.path("/tmp/network-config")).unwrap();
-    let mac = lab.mac("vm", "lan");
-    lan.cluster.connect(1, &stand_in);
-    stand_in.sh(&format!("ip address flush u0; ip link set u0 down; ip link set u0 name eth0 address {mac}"));
-    let networkd = Process::spawn(&stand_in, &["sh", "-ec", CONFIGURE_FROM_SEED]);
+    let networkd = apply_seed(&lan, &stand_in);
 
     let look = || (stand_in.sh("ip -4 -brief address show eth0"), networkd.output());
     let (shown, _) = wait_until("the guest has a lease", look, |(shown, _)| shown.contains("10.8.0."));

@@ -186,7 +186,9 @@ fn vm_run_warns_of_an_address_that_the_router_does_not_know() {
     lab.sh("truncate -s 1M /tmp/a.img");
     let warnings_of = |name: &str, flags: &[&str]| {
         let run = ["vm", "run", "--no-kvm", "-m16m", "--name", name];
-        let output = lab.ctl(&[&run, flags, &["/tmp/a.img", "--", "-S"]].concat());
+        // With this option, the guest gets no seed from vswitch.
+        let own_seed = ["/tmp/a.img", "--", "-S", "-smbios", "type=1,serial=ds=nocloud"];
+        let output = lab.ctl(&[&run, flags, &own_seed].concat());
         assert_eq!(output.code, 0, "{output:?}");
         output.stderr
     };
