@@ -222,20 +222,28 @@ fn a_start_over_hosts_that_is_cut_short_leaves_no_trace() {
     assert_eq!(nodes(second).lines().count(), 1);
 }
 
-/// Hides the protocol revision in the greeting of the second host, which then counts as an older version. `/tmp/away` must be the
+/// Lowers the protocol revision in the greeting of the second host, which then counts as an older version. `/tmp/away` must be the
 /// stand-in for ssh.
 fn assert_older_host_runs_what_it_supports(first: &Host, ssh: &Ssh<'_>) {
-    fs::write(first.path("/tmp/ssh"), "#!/bin/sh\n/tmp/away \"$@\" | sed -u 's/\"revision\":[0-9]*,//'\n")
-        .unwrap();
-    write(first, &SLOW.replace("a: {", "a: {startup-delay: 1, "));
-    let up = ssh.ctl(&["lab", "up", FILE]);
-    assert!(up.code == 0 && up.stderr.contains("warning: host host1 has an older vswitchctl"), "{up:?}");
-    write(first, &SLOW.replace("b: {", "b: {startup-delay: 1, "));
+    let set_revision = |revision: u32| {
+        let script = format!(
+            "#!/bin/sh\n/tmp/away \"$@\" | sed -u 's/\"revision\":[0-9]*/\"revision\":{revision}/'\n"
+        );
+        fs::write(first.path("/tmp/ssh"), script).unwrap();
+    };
+    let containers = || first.sh("/mnt/vswitchctl ps -aq");
+
+    // A host from before the previous release is refused, and the edited node stays.
+    set_revision(5);
+    let before = containers();
+    write(first, &SLOW.replace("a: {", "a: {env: {EDITED: x}, "));
     let refused = ssh.ctl(&["lab", "up", FILE]);
-    assert!(
-        refused.code == 4 && refused.stderr.contains("not support startup-delay for node b"),
-        "{refused:?}"
-    );
+    assert_says(&refused.stderr, &["host host1 has a different version of vswitchctl"]);
+    assert_eq!((refused.code, containers()), (1, before.clone()));
+
+    set_revision(6);
+    ssh.ok(&["lab", "up", FILE]);
+    assert_ne!(containers(), before);
 
     for key in ["privileged: true", "privileged: false, cap-add: [IPC_LOCK]", "rootfs: /"] {
         write(first, &SLOW.replace("b: {", &format!("b: {{{key}, ")));

@@ -20,14 +20,10 @@ pub const VERSION: u32 = 1;
 /// Revision of the protocol, which counts the additions to [`VERSION`]. It lets labs keep working while their hosts are being
 /// upgraded.
 pub const REVISION: u32 = CLEANUP_REVISION;
+/// Revision of the previous release. A host with an earlier one is refused.
+pub const OLDEST_REVISION: u32 = 6;
 /// A host with an earlier revision than this is sent only the requests and steps of revision 0.
 pub const WATCHERS_REVISION: u32 = 2;
-/// First revision in which virtual machines have a cloud-init seed, a lasting disk and a choice of KVM.
-pub const SEEDS_REVISION: u32 = 3;
-/// First revision with the size of a disk and the limit of an impairment.
-pub const SIZES_REVISION: u32 = 4;
-/// First revision with the impairments of protocol level 16, and with [`Request::Upload`].
-pub const EMULATION_REVISION: u32 = 5;
 /// First revision with the impairments of protocol level 17, and with [`Request::RestartSchedules`].
 pub const RULES_REVISION: u32 = 6;
 /// First revision in which nodes without an image obey `privileged`, `cap-add` and `rootfs: /`.

@@ -18,7 +18,7 @@ use vswitch_proto::text;
 
 use crate::about;
 use crate::json_lines::{line, receive};
-use crate::protocol::{Hello, Request, Response, VERSION};
+use crate::protocol::{Hello, OLDEST_REVISION, Request, Response, VERSION};
 
 /// Environment variable that overrides the `ssh` command. Its value is split into words as a shell would.
 const SSH: &str = "VSWITCH_SSH";
@@ -164,7 +164,9 @@ impl Remote {
         };
 
         match hello.await? {
-            Response::Hello(hello) if hello.version == VERSION => remote.hello = hello,
+            Response::Hello(hello) if hello.version == VERSION && hello.revision >= OLDEST_REVISION => {
+                remote.hello = hello
+            }
             _ => return Err(other_version(&host)),
         }
         Ok(remote)
