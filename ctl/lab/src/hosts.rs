@@ -12,7 +12,7 @@ use vswitch_proto::wire::encapsulation::Encapsulation;
 use crate::links::{End, MTU_MIN, Network};
 use crate::node::Node;
 use crate::plan::Hosts;
-use crate::topology::{Lab, Management};
+use crate::topology::Lab;
 
 /// Maximum length of a host name (RFC 1035 section 2.3.4), including any `USER@` prefix.
 const HOST_BYTES_MAX: usize = 255;
@@ -248,36 +248,6 @@ impl Lab {
         let there = ends
             .filter(move |(node, _)| self.nodes.get(*node).is_some_and(|node| node.host.as_ref() == host));
         there.map(|(_, end)| end)
-    }
-
-    /// Names the first setting in this part of a lab that version 0.2.0 would ignore or could not run.
-    pub fn newer_setting(&self) -> Option<String> {
-        let of_node = |node: &Node| {
-            let Node { name, extras, startup, .. } = node;
-            let keys = [
-                ("kind vm", extras.vm.is_some()),
-                ("dns", !extras.dns.is_empty()),
-                ("aliases", !extras.aliases.is_empty()),
-                ("healthcheck", extras.healthcheck.is_some()),
-                ("env-files", !extras.env_files.is_empty()),
-                ("exec in stages", !extras.stages.is_empty()),
-                (extras.flags.first().map_or("", String::as_str), !extras.flags.is_empty()),
-                ("startup-delay", startup.delay_s > 0),
-                ("netem", self.links_of(name).values().any(|end| end.netem.is_some())),
-                (
-                    "macvlan",
-                    self.links_of(name).keys().any(|network| self.networks[*network].parent.is_some()),
-                ),
-                ("wait-for", startup.healthy_round.or(startup.exit_round).is_some()),
-            ];
-            keys.into_iter().find(|(_, is_used)| *is_used).map(|(key, _)| format!("{key} for node {name}"))
-        };
-
-        let Management { gateways, ranges, bridge, .. } = &self.management;
-        if !gateways.is_empty() || !ranges.is_empty() || bridge.is_some() {
-            return Some("a gateway, range or bridge in mgmt".into());
-        }
-        self.nodes.values().find_map(of_node)
     }
 
     /// Returns the bind mount sources that must be copied to `host`. `directory` is the directory of the topology file.

@@ -364,10 +364,6 @@ fn nodes_of_version_0_1_are_kept_until_they_change() {
         .replace("b: {}", "b: {dns: {servers: [192.0.2.53]}, startup-delay: 1}")
         .replace("1']}", "1'], netem: {loss: 1}}");
     assert_eq!(explained(&more, &found), Vec::<String>::new());
-    assert_eq!(
-        (lab(text).newer_setting(), lab(&more).newer_setting()),
-        (None, Some("netem for node a".into()))
-    );
     // Its hosts know no steps that change a link.
     assert_eq!(
         explained(&text.replace("1']}", "1'], mtu: 1400}"), &found),
