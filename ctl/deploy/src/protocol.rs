@@ -22,10 +22,6 @@ pub const VERSION: u32 = 1;
 pub const REVISION: u32 = CLEANUP_REVISION;
 /// Revision of the previous release. A host with an earlier one is refused.
 pub const OLDEST_REVISION: u32 = 6;
-/// A host with an earlier revision than this is sent only the requests and steps of revision 0.
-pub const WATCHERS_REVISION: u32 = 2;
-/// First revision with the impairments of protocol level 17, and with [`Request::RestartSchedules`].
-pub const RULES_REVISION: u32 = 6;
 /// First revision in which nodes without an image obey `privileged`, `cap-add` and `rootfs: /`.
 pub const PRIVILEGES_REVISION: u32 = 7;
 /// First revision that saves the copies that nodes have changed, and that has [`Request::Cleanup`].

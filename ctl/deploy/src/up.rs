@@ -21,7 +21,7 @@ use crate::engine::Runtime;
 use crate::file::{LabFile, check_path, read_env_files, read_startup_configs};
 use crate::hosts::LocalHost;
 use crate::ownership::Claimant;
-use crate::protocol::{Definition, HostState, RULES_REVISION, Request, WATCHERS_REVISION};
+use crate::protocol::{Definition, HostState, Request};
 use crate::query::no_lab;
 use crate::revisions;
 use crate::transfer::{self, Archive};
@@ -177,12 +177,6 @@ impl Up {
         coordinator.unreachable.values().for_each(warn);
         coordinator.check_cluster(&self.here.hello)?;
         revisions::check(&self.lab, coordinator, &self.here.hello)?;
-        let older = coordinator.older(&self.here.hello, WATCHERS_REVISION);
-        for host in older.intersection(&self.lab.hosts()) {
-            warn(format_args!(
-                "host {host} has an older vswitchctl, so its nodes do not get CLAB_INTFS and are not restored when they restart"
-            ));
-        }
 
         let hosts: BTreeSet<HostName> =
             coordinator.others().chain(coordinator.unreachable.keys()).cloned().collect();
@@ -207,7 +201,6 @@ impl Up {
         if is_transient { self.apply(coordinator).await } else { result }?;
 
         let nodes = self.lab.nodes.values().filter(|node| node.kind == Kind::Linux);
-        let nodes = nodes.filter(|node| node.host.as_ref().is_none_or(|host| !older.contains(host)));
         let watches = nodes.map(|node| (node.host.clone(), (Request::Watch, Vec::new()))).collect();
         coordinator.ask(watches, &never()).await
     }
@@ -239,16 +232,9 @@ impl Up {
             }
         }
 
-        let older = coordinator.older(&self.here.hello, RULES_REVISION);
         let start_ms = crate::impairments::now_ms();
         let mut requests = Hosts::new();
         for (host, links) in by_host {
-            if let Some(host) = host.as_ref().filter(|host| older.contains(host)) {
-                warn(format_args!(
-                    "host {host} has an older vswitchctl, so its schedules and traces have started early, and a rate of zero means no limit"
-                ));
-                continue;
-            }
             requests.insert(host, (Request::RestartSchedules { links, start_ms }, Vec::new()));
         }
         coordinator.ask(requests, &never()).await
