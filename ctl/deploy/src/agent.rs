@@ -31,7 +31,6 @@ use crate::discovery::Discovery;
 use crate::engine::{default_runtime, installed};
 use crate::file::check;
 use crate::json_lines::{line, receive};
-use crate::ownership::Claimant;
 use crate::protocol::{Definition, Hello, HostState, Request, Response};
 use crate::remote_nodes::{self, RemoteNodes};
 use crate::remove::Remover;
@@ -133,7 +132,6 @@ impl Agent {
                     warn_if_shared(&definition.lab, definition.runtime.unwrap_or_else(default_runtime)).await;
                 }
             }
-            Request::RemoveDisks => self.delete_disks(&self.own_disks()?).await?,
             Request::DeleteDisks(directories) => self.delete_disks(&directories).await?,
             Request::RecordOwner(directories) => {
                 if let Some(owner) = self.definition.as_ref().map(Definition::owner) {
@@ -145,16 +143,6 @@ impl Agent {
             Request::Run(_) | Request::Stop => {}
         }
         Ok(Response::Done)
-    }
-
-    /// Returns the directories of the lab's own disks, for a first host that is too old to name them.
-    fn own_disks(&self) -> Result<Vec<String>, Failure> {
-        let statuses: Vec<_> = self.remover.iter().flat_map(|remover| remover.statuses()).cloned().collect();
-        let of_nodes = statuses.iter().find(|status| status.is_own).map(|status| &status.file);
-        let file = self.definition.as_ref().map(|definition| &definition.file).or(of_nodes);
-        let claimant = file.map(|file| Claimant::of_label(file)).unwrap_or_default();
-        let disks = Some(nodes::disks(&self.locked()?.vms()));
-        Ok(claimant.select(None, "", &HostState { statuses, disks, ..HostState::default() }))
     }
 
     async fn delete_disks(&self, directories: &[String]) -> Result<(), Failure> {

@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use vswitch_cli::failure::{CONFLICT, Failure, complain, warn};
+use vswitch_cli::failure::{CONFLICT, Failure, warn};
 use vswitch_lab::hosts::normalize;
 use vswitch_lab::plan::Hosts;
 use vswitch_lab::{HostName, Kind, Lab};
@@ -62,7 +62,7 @@ impl Claimant {
     }
 
     /// Returns a lab of which only the `lab.file` label is known.
-    pub fn of_label(label: &str) -> Claimant {
+    fn of_label(label: &str) -> Claimant {
         Claimant { file: label.into(), ..Claimant::default() }
     }
 
@@ -133,7 +133,7 @@ impl Claimant {
     }
 
     /// Returns the directories of the lab's own disks on one host, and warns that the other disks are kept.
-    pub fn select(&self, host: Option<&HostName>, prefix: &str, state: &HostState) -> Vec<String> {
+    fn select(&self, host: Option<&HostName>, prefix: &str, state: &HostState) -> Vec<String> {
         let (own, kept): (Vec<_>, Vec<_>) =
             state.disks().partition(|disk| self.claim(prefix, state, disk) == Claim::Own);
         for disk in kept {
@@ -147,23 +147,11 @@ impl Claimant {
     /// Returns the requests that delete the lab's own disks, and warns that the other disks are kept.
     pub fn deletions(&self, state: &Hosts<HostState>, here: &LocalHost) -> Hosts<(Request, Vec<u8>)> {
         let mut requests = Hosts::new();
-        for (host, state) in state.iter().filter(|(_, state)| state.has_disks) {
-            let place = message_prefix(host.as_ref());
-            let request = if state.disks.is_some() {
-                let own = self.select(host.as_ref(), &here.label(host.as_ref(), ""), state);
-                (!own.is_empty()).then_some(Request::DeleteDisks(own))
-            } else if state.statuses.iter().any(is_vm) {
-                complain(format_args!("{place}deleting all disks that are stored under the lab's name"));
-                Some(Request::RemoveDisks)
-            } else {
-                warn(format_args!(
-                    "{place}its older vswitchctl cannot tell which lab its disks belong to, so they are kept; upgrade it, or use \
-                     'vswitchctl vm disk rm' there"
-                ));
-                None
-            };
-
-            requests.extend(request.map(|request| (host.clone(), (request, Vec::new()))));
+        for (host, state) in state {
+            let own = self.select(host.as_ref(), &here.label(host.as_ref(), ""), state);
+            if !own.is_empty() {
+                requests.insert(host.clone(), (Request::DeleteDisks(own), Vec::new()));
+            }
         }
         requests
     }

@@ -50,8 +50,6 @@ pub enum Request {
     RestartSchedules { links: Vec<(String, Name)>, start_ms: u64 },
     /// Start a [watcher](crate::watch) for the lab that was defined.
     Watch,
-    /// Delete the disks of the lab's virtual machines. This is used only if one of the two hosts is too old for `DeleteDisks`.
-    RemoveDisks,
     /// Delete the disks in these directories, which the host has reported.
     DeleteDisks(Vec<String>),
     /// Record the lab that was defined as the owner of the disks in these directories, which the host has reported.
@@ -159,7 +157,7 @@ pub struct HostState {
     /// Whether the host has disks under the lab's name, which can outlast their nodes. Only commands that lock the lab ask.
     #[serde(default)]
     pub has_disks: bool,
-    /// The list of those disks. Version 0.4.0 and earlier do not send it.
+    /// The list of those disks, or `None` if the command did not ask.
     #[serde(default)]
     pub disks: Option<Vec<DiskStatus>>,
 }

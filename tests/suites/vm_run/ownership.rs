@@ -177,19 +177,6 @@ fn a_namesake_keeps_the_disks_on_another_host() {
         assert_says(&output.stderr, &["host host1: ", disk, "host0:/tmp/own/x.clab.yml"]);
     }
 
-    // An older first host cannot name the disks, and an older second host does not list them.
-    first.sh("cp /tmp/ssh /tmp/current");
-    for (script, message) in [
-        (r#"/tmp/current "$@" | sed -u 's/"disks":/"unknown":/'"#, "older vswitchctl"),
-        (r#"sed -u 's/^{"Do":\[{"RemoveNode.*/"RemoveDisks"/' | /tmp/current "$@""#, "so it is kept"),
-    ] {
-        ssh.ok(&["lab", "up", "/tmp/plain"]);
-        fs::write(first.path("/tmp/ssh"), format!("#!/bin/sh\n{script}\n")).unwrap();
-        assert_says(&ssh.ctl(&["lab", "down", "/tmp/plain"]).stderr, &[message]);
-        first.sh("cp /tmp/current /tmp/ssh");
-    }
-    ssh.ok(&["lab", "down", "/tmp/plain"]);
-
     first.sh("mv /tmp/own /tmp/renamed");
     up("/tmp/renamed", "A2");
     let down = ssh.ctl(&["lab", "down", "/tmp/renamed"]);
