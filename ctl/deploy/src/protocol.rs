@@ -72,19 +72,14 @@ pub struct Definition {
     /// The container engine for nodes that do not specify one, or `None` for the host's default engine.
     pub runtime: Option<Runtime>,
     /// The public SSH keys of the user who runs the command, for virtual machines.
-    #[serde(default)]
     pub ssh_keys: Vec<String>,
     /// The [IDs](crate::disk_owner::file_ids) of the topology file.
-    #[serde(default)]
     pub file_ids: Vec<String>,
-    /// The lab's nodes on the other hosts. Version 0.5.0 and earlier do not send them.
-    #[serde(default)]
+    /// The lab's nodes on the other hosts.
     pub remote_nodes: RemoteNodes,
-    /// Value of the `lab.names` label on nodes. Version 0.6.0 and earlier do not send it.
-    #[serde(default)]
+    /// Value of the `lab.names` label on nodes.
     pub names: String,
     /// Whether the existing lab is removed first, together with its impairments.
-    #[serde(default)]
     pub reconfigure: bool,
 }
 
@@ -106,7 +101,8 @@ pub enum Response {
     },
 }
 
-/// The greeting that a host sends before it receives any request.
+/// The greeting that a host sends before it receives any request. That of every version must be readable, so that a host can be
+/// refused for its version.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Hello {
     pub version: u32,
@@ -118,9 +114,7 @@ pub struct Hello {
     pub cluster: String,
     /// The host's node ID in the cluster. Empty if the host is not in a cluster.
     pub node: String,
-    /// Largest MTU that fits in a VXLAN packet from this host. It is `None` if the host is not in a cluster or runs an older
-    /// version.
-    #[serde(default)]
+    /// Largest MTU that fits in a VXLAN packet from this host. It is `None` if the host is not in a cluster.
     pub tunnel_mtu: Option<u32>,
     /// Whether the host's `vswitchd` refuses unencrypted links to other hosts.
     #[serde(default)]
@@ -152,13 +146,10 @@ pub struct HostState {
     pub statuses: Vec<NodeStatus>,
     pub found: Found,
     /// The last problem that the lab's watcher on this host has logged. Only commands that change nothing ask for it.
-    #[serde(default)]
     pub watcher_problem: Option<String>,
     /// Whether the host has disks under the lab's name, which can outlast their nodes. Only commands that lock the lab ask.
-    #[serde(default)]
     pub has_disks: bool,
     /// The list of those disks, or `None` if the command did not ask.
-    #[serde(default)]
     pub disks: Option<Vec<DiskStatus>>,
 }
 
@@ -173,7 +164,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_of_the_first_revision_are_understood() {
+    fn the_greeting_of_the_first_revision_is_understood() {
+        let hello = r#"{"Hello":{"version":1,"name":"h","cluster":"","node":""}}"#;
+        assert!(matches!(
+            serde_json::from_str(hello),
+            Ok(Response::Hello(Hello { version: VERSION, revision: 0, .. }))
+        ));
+    }
+
+    #[test]
+    fn messages_have_the_names_of_the_previous_release() {
         for request in
             [r#"{"Begin":"x"}"#, r#"{"Look":{"lab":"x","first":"h"}}"#, r#"{"Do":[{"RemoveNode":"a"}]}"#]
         {
@@ -183,15 +183,10 @@ mod tests {
             );
         }
         let node = r#"{"is_stranger":true,"is_ready":true,"is_running":true,"digest":"","links":{}}"#;
-        let state =
-            format!(r#"{{"Seen":{{"members":[],"found":{{"nodes":{{"a":{node}}},"networks":{{}}}}}}}}"#);
+        let found = format!(r#"{{"nodes":{{"a":{node}}},"networks":{{}}}}"#);
+        let state = format!(r#"{{"Seen":{{"members":[],"found":{found},"has_disks":false}}}}"#);
         assert!(
             matches!(serde_json::from_str(&state), Ok(Response::State(state)) if state.found.nodes["a"].is_external)
         );
-        let hello = r#"{"Hello":{"version":1,"name":"h","cluster":"","node":""}}"#;
-        assert!(matches!(
-            serde_json::from_str(hello),
-            Ok(Response::Hello(Hello { version: VERSION, revision: 0, .. }))
-        ));
     }
 }
