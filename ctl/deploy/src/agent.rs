@@ -178,7 +178,6 @@ impl Agent {
         let own = self.locked()?;
         let is_elsewhere = !file.starts_with('/');
         if is_elsewhere && own.files().exists() {
-            copies::record_owner(own, &file)?;
             lab.copies = Some(Copies { from: directory, to: own.files().display().to_string() });
         }
 
@@ -288,6 +287,7 @@ impl Agent {
         let Some(directory) = &self.directory else { return Ok(()) };
         if let Some(definition) = self.definition.as_ref().filter(|definition| self.owns_nodes(definition)) {
             remote_nodes::store(directory.path(), &definition.remote_nodes)?;
+            copies::record_owner(directory, &definition.file)?;
         }
 
         // `lab up` ends with a discovery, so there is no need to ask again if that found nodes.

@@ -40,8 +40,11 @@ impl Cleanup {
     }
 }
 
-/// Records the `lab.file` label of the lab that the copies belong to.
+/// Records the `lab.file` label of the lab that the copies belong to, if there are any.
 pub fn record_owner(directory: &Directory, file: &str) -> Result<(), Failure> {
+    if !directory.files().exists() {
+        return Ok(());
+    }
     private_file::write(&directory.files().join(OWNER), file.as_bytes())
 }
 
