@@ -13,6 +13,7 @@ use vswitch_tests::ssh::{RealSsh, Ssh};
 use vswitch_tests::wait::{eventually, wait_until};
 use vswitch_tests::{Cluster, Host, Lab};
 
+mod previous_version;
 mod results;
 
 /// A lab with a router between two PCs on other machines. One PC has a neighbor on its own machine.

@@ -90,3 +90,31 @@ fn a_new_guest_gets_its_addresses_from_a_range_and_an_earlier_one_keeps_its_iden
     let eth0 = &seed(lab, "network-config")["ethernets"]["eth0"];
     assert_eq!((&eth0["dhcp4"], eth0.get("addresses")), (&json!(true), None));
 }
+
+mod previous_version {
+    use vswitch_tests::cluster::daemon;
+
+    use super::*;
+    use crate::previous_version::{Version, copy_previous_programs, replace_programs};
+
+    #[test]
+    #[ignore = "make test-upgrade builds the earlier programs and runs this test"]
+    fn a_guest_with_a_fixed_address_keeps_its_instance_id() {
+        let mut lan = Lan::new();
+        let host = lan.plug(0);
+        copy_previous_programs(&host);
+        replace_programs(&host, Version::Previous);
+        lan.cluster.labs.push(daemon(host, 0, &[]));
+
+        let lab = &mut lan.cluster.labs[0];
+        create(lab, &["-o", "parent=u0", "lan"]);
+        run(lab, &["--network=lan", "--ip=10.8.0.53", "/tmp/a.img"]);
+        let before = seed(lab, "meta-data");
+
+        replace_programs(lab, Version::Current);
+        assert_eq!(lab.term(), 0);
+        lab.start();
+        lab.ok(&["restart", "-t0", "vm"]);
+        assert_eq!(seed(lab, "meta-data"), before);
+    }
+}
