@@ -24,13 +24,13 @@ use vswitch_proto::id::Name;
 
 use crate::RunParser;
 use crate::background::spawn_watcher;
+use crate::copies::{self, Cleanup};
 use crate::create::Creator;
 use crate::directory::{Directory, labs, watcher_problem};
 use crate::discovery::Discovery;
 use crate::engine::{default_runtime, installed};
-use crate::file::{check, check_path};
+use crate::file::check;
 use crate::json_lines::{line, receive};
-use crate::ownership::Claimant;
 use crate::protocol::{Definition, Hello, HostState, Request, Response};
 use crate::remote_nodes::{self, RemoteNodes};
 use crate::remove::Remover;
@@ -58,6 +58,7 @@ pub struct Agent {
     pub is_quick: bool,
     /// Whether `lab up` has defined the lab, and has not looked for its nodes since.
     is_starting: bool,
+    cleanup: Option<Cleanup>,
     definition: Option<Definition>,
     creator: Option<Arc<Creator>>,
     remover: Option<Arc<Remover>>,
@@ -71,6 +72,7 @@ impl Agent {
             parse_run,
             is_quick: false,
             is_starting: false,
+            cleanup: None,
             definition: None,
             creator: None,
             remover: None,
@@ -130,33 +132,25 @@ impl Agent {
                     warn_if_shared(&definition.lab, definition.runtime.unwrap_or_else(default_runtime)).await;
                 }
             }
-            Request::RemoveDisks => self.delete_disks(&self.own_disks()?)?,
-            Request::DeleteDisks(directories) => self.delete_disks(&directories)?,
+            Request::DeleteDisks(directories) => self.delete_disks(&directories).await?,
             Request::RecordOwner(directories) => {
                 if let Some(owner) = self.definition.as_ref().map(Definition::owner) {
                     let disks = nodes::find_disks(&self.locked()?.vms(), &directories);
                     disks.iter().try_for_each(|disk| owner.record(disk))?;
                 }
             }
+            Request::Cleanup(cleanup) => self.cleanup = Some(cleanup),
             Request::Run(_) | Request::Stop => {}
         }
         Ok(Response::Done)
     }
 
-    /// Returns the directories of the lab's own disks, for a first host that is too old to name them.
-    fn own_disks(&self) -> Result<Vec<String>, Failure> {
-        let statuses: Vec<_> = self.remover.iter().flat_map(|remover| remover.statuses()).cloned().collect();
-        let of_nodes = statuses.iter().find(|status| status.is_own).map(|status| &status.file);
-        let file = self.definition.as_ref().map(|definition| &definition.file).or(of_nodes);
-        let claimant = file.map(|file| Claimant::of_label(file)).unwrap_or_default();
-        let disks = Some(nodes::disks(&self.locked()?.vms()));
-        Ok(claimant.select(None, "", &HostState { statuses, disks, ..HostState::default() }))
-    }
-
-    fn delete_disks(&self, directories: &[String]) -> Result<(), Failure> {
+    async fn delete_disks(&self, directories: &[String]) -> Result<(), Failure> {
         // A lab that is about to be created again needs its images.
         for node in self.creator.iter().flat_map(|creator| creator.lab.nodes.values()) {
-            node.extras.vm.iter().try_for_each(|vm| check_path(&node.name, &vm.disk))?;
+            if let Some(vm) = &node.extras.vm {
+                nodes::check_image(&node.name, vm).await?;
+            }
         }
         for disk in nodes::find_disks(&self.locked()?.vms(), directories) {
             let has_data = !disk.overlays().is_empty();
@@ -287,12 +281,13 @@ impl Agent {
         .await
     }
 
-    /// Finishes the work on a lab. If the lab has no nodes left on this host, ends its watcher and removes the nodes' records and
-    /// the files copied from another host.
+    /// Finishes the work on a lab. If the lab has no nodes left on this host, ends its watcher, removes the nodes' records and
+    /// releases the files copied from another host.
     pub async fn end(&mut self, lab: &Name) -> Result<(), Failure> {
         let Some(directory) = &self.directory else { return Ok(()) };
         if let Some(definition) = self.definition.as_ref().filter(|definition| self.owns_nodes(definition)) {
             remote_nodes::store(directory.path(), &definition.remote_nodes)?;
+            copies::record_owner(directory, &definition.file)?;
         }
 
         // `lab up` ends with a discovery, so there is no need to ask again if that found nodes.
@@ -320,7 +315,7 @@ impl Agent {
             directory.records.update(&[])?;
             directory.records.find_lost_links(&mut []);
             directory.kept_impairments().clear()?;
-            directory.remove_files(&self.client).await?;
+            copies::release(&self.client, directory, self.cleanup.as_ref()).await?;
             if !directory.has_other_hosts() {
                 remote_nodes::store(directory.path(), &RemoteNodes::new())?;
             }

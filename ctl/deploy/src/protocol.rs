@@ -7,6 +7,7 @@ use vswitch_proto::api::Info;
 use vswitch_proto::id::Name;
 use vswitch_proto::wire::vxlan::overhead_bytes;
 
+use crate::copies::Cleanup;
 use crate::discovery::NodeStatus;
 use crate::disk_owner::{DiskStatus, Owner};
 use crate::engine::Runtime;
@@ -18,19 +19,13 @@ pub const VERSION: u32 = 1;
 
 /// Revision of the protocol, which counts the additions to [`VERSION`]. It lets labs keep working while their hosts are being
 /// upgraded.
-pub const REVISION: u32 = PRIVILEGES_REVISION;
-/// A host with an earlier revision than this is sent only the requests and steps of revision 0.
-pub const WATCHERS_REVISION: u32 = 2;
-/// First revision in which virtual machines have a cloud-init seed, a lasting disk and a choice of KVM.
-pub const SEEDS_REVISION: u32 = 3;
-/// First revision with the size of a disk and the limit of an impairment.
-pub const SIZES_REVISION: u32 = 4;
-/// First revision with the impairments of protocol level 16, and with [`Request::Upload`].
-pub const EMULATION_REVISION: u32 = 5;
-/// First revision with the impairments of protocol level 17, and with [`Request::RestartSchedules`].
-pub const RULES_REVISION: u32 = 6;
+pub const REVISION: u32 = CLEANUP_REVISION;
+/// Revision of the previous release. A host with an earlier one is refused.
+pub const OLDEST_REVISION: u32 = 6;
 /// First revision in which nodes without an image obey `privileged`, `cap-add` and `rootfs: /`.
 pub const PRIVILEGES_REVISION: u32 = 7;
+/// First revision that saves the copies that nodes have changed, and that has [`Request::Cleanup`].
+pub const CLEANUP_REVISION: u32 = 8;
 
 /// A request to an agent. The serialized names are part of the protocol and must not change.
 #[derive(Debug, Serialize, Deserialize)]
@@ -55,12 +50,12 @@ pub enum Request {
     RestartSchedules { links: Vec<(String, Name)>, start_ms: u64 },
     /// Start a [watcher](crate::watch) for the lab that was defined.
     Watch,
-    /// Delete the disks of the lab's virtual machines. This is used only if one of the two hosts is too old for `DeleteDisks`.
-    RemoveDisks,
     /// Delete the disks in these directories, which the host has reported.
     DeleteDisks(Vec<String>),
     /// Record the lab that was defined as the owner of the disks in these directories, which the host has reported.
     RecordOwner(Vec<String>),
+    /// Delete the lab's [copies](crate::copies) once it has no nodes, even if nodes have changed them.
+    Cleanup(Cleanup),
     /// Abort the current request.
     Stop,
 }
@@ -77,19 +72,14 @@ pub struct Definition {
     /// The container engine for nodes that do not specify one, or `None` for the host's default engine.
     pub runtime: Option<Runtime>,
     /// The public SSH keys of the user who runs the command, for virtual machines.
-    #[serde(default)]
     pub ssh_keys: Vec<String>,
     /// The [IDs](crate::disk_owner::file_ids) of the topology file.
-    #[serde(default)]
     pub file_ids: Vec<String>,
-    /// The lab's nodes on the other hosts. Version 0.5.0 and earlier do not send them.
-    #[serde(default)]
+    /// The lab's nodes on the other hosts.
     pub remote_nodes: RemoteNodes,
-    /// Value of the `lab.names` label on nodes. Version 0.6.0 and earlier do not send it.
-    #[serde(default)]
+    /// Value of the `lab.names` label on nodes.
     pub names: String,
     /// Whether the existing lab is removed first, together with its impairments.
-    #[serde(default)]
     pub reconfigure: bool,
 }
 
@@ -111,7 +101,8 @@ pub enum Response {
     },
 }
 
-/// The greeting that a host sends before it receives any request.
+/// The greeting that a host sends before it receives any request. That of every version must be readable, so that a host can be
+/// refused for its version.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Hello {
     pub version: u32,
@@ -123,9 +114,7 @@ pub struct Hello {
     pub cluster: String,
     /// The host's node ID in the cluster. Empty if the host is not in a cluster.
     pub node: String,
-    /// Largest MTU that fits in a VXLAN packet from this host. It is `None` if the host is not in a cluster or runs an older
-    /// version.
-    #[serde(default)]
+    /// Largest MTU that fits in a VXLAN packet from this host. It is `None` if the host is not in a cluster.
     pub tunnel_mtu: Option<u32>,
     /// Whether the host's `vswitchd` refuses unencrypted links to other hosts.
     #[serde(default)]
@@ -157,13 +146,10 @@ pub struct HostState {
     pub statuses: Vec<NodeStatus>,
     pub found: Found,
     /// The last problem that the lab's watcher on this host has logged. Only commands that change nothing ask for it.
-    #[serde(default)]
     pub watcher_problem: Option<String>,
     /// Whether the host has disks under the lab's name, which can outlast their nodes. Only commands that lock the lab ask.
-    #[serde(default)]
     pub has_disks: bool,
-    /// The list of those disks. Version 0.4.0 and earlier do not send it.
-    #[serde(default)]
+    /// The list of those disks, or `None` if the command did not ask.
     pub disks: Option<Vec<DiskStatus>>,
 }
 
@@ -178,7 +164,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_of_the_first_revision_are_understood() {
+    fn the_greeting_of_the_first_revision_is_understood() {
+        let hello = r#"{"Hello":{"version":1,"name":"h","cluster":"","node":""}}"#;
+        assert!(matches!(
+            serde_json::from_str(hello),
+            Ok(Response::Hello(Hello { version: VERSION, revision: 0, .. }))
+        ));
+    }
+
+    #[test]
+    fn messages_have_the_names_of_the_previous_release() {
         for request in
             [r#"{"Begin":"x"}"#, r#"{"Look":{"lab":"x","first":"h"}}"#, r#"{"Do":[{"RemoveNode":"a"}]}"#]
         {
@@ -188,15 +183,10 @@ mod tests {
             );
         }
         let node = r#"{"is_stranger":true,"is_ready":true,"is_running":true,"digest":"","links":{}}"#;
-        let state =
-            format!(r#"{{"Seen":{{"members":[],"found":{{"nodes":{{"a":{node}}},"networks":{{}}}}}}}}"#);
+        let found = format!(r#"{{"nodes":{{"a":{node}}},"networks":{{}}}}"#);
+        let state = format!(r#"{{"Seen":{{"members":[],"found":{found},"has_disks":false}}}}"#);
         assert!(
             matches!(serde_json::from_str(&state), Ok(Response::State(state)) if state.found.nodes["a"].is_external)
         );
-        let hello = r#"{"Hello":{"version":1,"name":"h","cluster":"","node":""}}"#;
-        assert!(matches!(
-            serde_json::from_str(hello),
-            Ok(Response::Hello(Hello { version: VERSION, revision: 0, .. }))
-        ));
     }
 }

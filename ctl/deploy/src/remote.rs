@@ -19,7 +19,7 @@ use vswitch_proto::text;
 
 use crate::about;
 use crate::json_lines::{line, receive};
-use crate::protocol::{Hello, Request, Response, VERSION};
+use crate::protocol::{Hello, OLDEST_REVISION, Request, Response, VERSION};
 
 /// Environment variable that overrides the `ssh` command. Its value is split into words as a shell would.
 const SSH: &str = "VSWITCH_SSH";
@@ -33,6 +33,9 @@ const SILENCE: Duration = Duration::from_secs(5);
 
 /// How long to wait for an unresponsive host before giving up.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
+
+/// How long to wait for the last messages of a host after ssh has exited. A child of ssh may keep their pipe open.
+const LAST_MESSAGES: Duration = Duration::from_secs(1);
 
 /// Interval between keepalive lines to another host.
 const ALIVE: Duration = Duration::from_secs(5);
@@ -161,7 +164,9 @@ impl Remote {
         };
 
         match hello.await? {
-            Response::Hello(hello) if hello.version == VERSION => remote.hello = hello,
+            Response::Hello(hello) if hello.version == VERSION && hello.revision >= OLDEST_REVISION => {
+                remote.hello = hello
+            }
             _ => return Err(other_version(&host)),
         }
         Ok(remote)
@@ -218,10 +223,11 @@ impl Remote {
 
     /// Closes the connection and waits for the remote process to exit.
     pub async fn close(self) {
-        let Remote { requests, mut child, .. } = self;
+        let Remote { requests, mut child, errors, .. } = self;
         drop(requests);
         // The remote cleanup takes a moment, but a lost host would never finish.
         let _ = timeout(SILENCE, child.wait()).await;
+        let _ = timeout(LAST_MESSAGES, errors).await;
     }
 
     /// Returns an error that explains why the connection closed.

@@ -19,6 +19,7 @@ mod error;
 mod image;
 pub mod legacy;
 mod qmp;
+mod references;
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind};
@@ -42,6 +43,7 @@ pub use error::DiskError;
 use error::at;
 pub use image::{COPY, Image, Origin};
 use qmp::Qmp;
+pub use references::check_references;
 
 /// Version of the directory's format. Raise it for any change that this version could not safely ignore.
 const FORMAT: u64 = 1;
@@ -86,6 +88,10 @@ pub struct Description {
     format: u64,
     pub image: Origin,
     pub settings: Settings,
+    /// Whether the seed may give the guest static addresses. That would change the instance ID, and so the host keys, of a guest that
+    /// version 1.0.0-rc.1 or earlier created.
+    #[serde(default)]
+    pub takes_static_addresses: bool,
 }
 
 impl Description {
@@ -315,7 +321,8 @@ impl Store {
 
         let image = image.close().await?;
         write(&path.join(ORIGIN), json!(image).to_string().as_bytes())?;
-        Description { format: FORMAT, image, settings }.write(path)?;
+        let takes_static_addresses = !matches!(base, Base::Overlay(_));
+        Description { format: FORMAT, image, settings, takes_static_addresses }.write(path)?;
 
         for file in [copy, path.join(OVERLAY), path.clone()] {
             tokio::fs::File::open(file).await.map_err(failed)?.sync_all().await.map_err(failed)?;

@@ -41,7 +41,7 @@ pub use manage::{Changes, DiskRow, disks, record_name, remove_disk, start, updat
 pub use relay::relay;
 pub(crate) use relay::remove_all as remove_relays;
 pub use ssh::{Login, TIMEOUT_S, proxy, ssh, ssh_config};
-pub use standalone::{cleanup, own_directory, removal_call, remove, remove_with_disk, run};
+pub use standalone::{cleanup, own_directory, removal_call, remove, remove_container, run};
 pub(crate) use supervisor::await_qemu;
 pub use supervisor::{KVM_FAILED, kvm_failure, supervise};
 
@@ -71,7 +71,8 @@ async fn add_qemu(
 
     let Settings { vm, options, hostname, .. } = &settings;
     let qemu = probe_qemu(&settings.qemu).await?;
-    let devices = devices_of(client, request, vm.sockets(qemu).connect).await?;
+    let takes_static_addresses = vm.needs_seed(options) && disk.read()?.takes_static_addresses;
+    let devices = devices_of(client, request, vm.sockets(qemu).connect, takes_static_addresses).await?;
     vm.options(hostname, qemu, &vm::by_position(devices), options).1.iter().for_each(warn);
     if !vm.needs_seed(options) {
         warn(format_args!(
@@ -155,7 +156,12 @@ fn run_own_program(request: &mut Run, arguments: impl IntoIterator<Item = String
 }
 
 /// Returns the network devices for the networks of a request.
-async fn devices_of(client: &Client, request: &Run, is_server: bool) -> Result<Vec<Device>, Failure> {
+async fn devices_of(
+    client: &Client,
+    request: &Run,
+    is_server: bool,
+    takes_static_addresses: bool,
+) -> Result<Vec<Device>, Failure> {
     let mut devices = Vec::new();
     for wanted in &request.networks {
         let Some((interface, mac)) = wanted.endpoint.interface.as_ref().zip(wanted.endpoint.mac) else {
@@ -163,7 +169,7 @@ async fn devices_of(client: &Client, request: &Run, is_server: bool) -> Result<V
         };
         let network = await_network(client, &wanted.network).await?;
         let has_addresses = !network.wire && network.ipam.driver != "null";
-        if has_addresses && network.enable_ipv4 {
+        if has_addresses && network.enable_ipv4 && !takes_static_addresses {
             warn_of_unleased_address(&network, wanted.endpoint.ipv4, mac);
         }
 
@@ -176,6 +182,7 @@ async fn devices_of(client: &Client, request: &Run, is_server: bool) -> Result<V
             has_dhcp4: has_addresses && network.enable_ipv4,
             has_dhcp6: has_addresses && network.enable_ipv6,
             network: network.name,
+            static_config: None,
         });
     }
     Ok(devices)
