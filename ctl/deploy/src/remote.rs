@@ -165,7 +165,7 @@ impl Remote {
 
         match hello.await? {
             Response::Hello(hello) if hello.version == VERSION && hello.revision >= OLDEST_REVISION => {
-                remote.hello = hello
+                remote.hello = hello;
             }
             _ => return Err(other_version(&host)),
         }

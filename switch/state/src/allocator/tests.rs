@@ -150,7 +150,7 @@ fn nothing_is_assigned_until_an_old_cluster_is_migrated() {
         let mut simulation = Simulation::new(0, 3, level, LARGE);
         let key = (1, 0);
         let requests = simulation.shared().requests();
-        create_any(&mut simulation, key, false);
+        create_any(&simulation, key, false);
         simulation.toggle(key);
         simulation.run(100);
         assert!(matches!(simulation.status(key), Some(Status::Stopped(_))), "level {level}");
