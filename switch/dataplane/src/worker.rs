@@ -59,6 +59,7 @@
 //! If a worker panics or its engine fails permanently, the failure is reported to [`DataplaneConfig::vitals`].
 //!
 //! [`decide`]: vswitch_datapath::forward::decide
+//! [`Underlay`]: crate::underlay::Underlay
 //! [`DropReason::TapGone`]: vswitch_datapath::forward::DropReason::TapGone
 
 pub use dataplane::{
