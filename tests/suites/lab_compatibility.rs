@@ -20,10 +20,10 @@ fn write(host: &Host, nodes: &str, links: &str) {
 fn files_are_checked_without_a_daemon() {
     let host = Host::new();
     let check = |args: &[&str]| host.run(&[&["vswitchctl", "lab", "check"], args].concat());
-    write(&host, "a: {imgae: y}", "");
+    write(&host, "a: {licence: y}", "");
     let warned = check(&[FILE]);
     assert_eq!((warned.code, warned.stdout.as_str()), (0, "/tmp/x.clab.yml: lab x is valid\n"));
-    assert_says(&warned.stderr, &["warning: /tmp/x.clab.yml: line 3", "did you mean image?"]);
+    assert_says(&warned.stderr, &["warning: /tmp/x.clab.yml: line 3", "did you mean license?"]);
     assert_eq!(check(&["--strict", "-t", FILE]).code, 2);
 
     host.sh("cp /tmp/x.clab.yml /tmp/good.yml");

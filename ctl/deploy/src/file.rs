@@ -91,8 +91,11 @@ impl LabFile {
         Ok(variables)
     }
 
-    /// Prints the warnings about this file. With `strict`, returns the first one as an error instead.
+    /// Prints the warnings about this file. A misspelled key is an error instead, and with `strict`, so is any warning.
     pub fn report(&self, warnings: &[Problem], strict: bool) -> Result<(), Failure> {
+        if let Some(first) = warnings.iter().find(|warning| warning.is_misspelling) {
+            return Err(Failure::usage(format_args!("{}: {first}; correct or remove it", self.shown())));
+        }
         if let Some(first) = warnings.first().filter(|_| strict) {
             return Err(Failure::usage(format_args!("{}: {first}", self.shown())));
         }

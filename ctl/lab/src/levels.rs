@@ -84,7 +84,9 @@ const KEYS: &[(&str, Shape)] = &[
     ("extras", Shape::Elsewhere),
     ("license", Shape::Elsewhere),
     ("link-apply-mode", Shape::Elsewhere),
+    ("mgmt-intf", Shape::Elsewhere),
     ("startup-config", Shape::ForVms),
+    ("startup-config-path", Shape::Elsewhere),
     ("suppress-startup-config", Shape::Elsewhere),
     ("tmpfs", Shape::Elsewhere),
     ("volumes", Shape::Elsewhere),
@@ -166,7 +168,12 @@ impl Level {
                     self.texts.extend(text.map(|text| (key, Text { place, text })));
                 }
                 Some(Shape::Any) => {}
-                None => warnings.push(unknown(place, &name, what, keys.iter().map(|(key, _)| *key))),
+                None => {
+                    let ignored =
+                        keys.iter().filter(|(_, shape)| matches!(shape, Shape::Elsewhere | Shape::Any));
+                    let ignored: Vec<&str> = ignored.map(|(key, _)| *key).collect();
+                    warnings.push(unknown(place, &name, what, keys.iter().map(|(key, _)| *key), &ignored));
+                }
             }
         }
         Ok(())
@@ -244,15 +251,25 @@ pub fn hyphenated<'a>(key: String, mut known: impl Iterator<Item = &'a str>) -> 
     if known.any(|known| known == hyphenated) { hyphenated } else { key }
 }
 
-/// Builds the warning for an unknown key, and suggests a similar known key if there is one.
+/// Returns whether a key is the user's own, for example to hold a YAML anchor.
+pub fn is_extension(key: &str) -> bool {
+    key.starts_with("x-")
+}
+
+/// Builds the warning for an unknown key, and suggests a similar known key if there is one. The key counts as misspelled unless that
+/// known key is one of the `ignored` ones, which have no effect anyway.
 pub fn unknown<'a>(
     place: Place,
     key: &str,
     what: impl Display,
     known: impl Iterator<Item = &'a str>,
+    ignored: &[&str],
 ) -> Problem {
-    let meant = nearest(key, known).map(|other| format!(" (did you mean {other}?)")).unwrap_or_default();
-    Problem::at(place, format!("{what} has the unknown key '{key}'{meant}"))
+    let meant = nearest(key, known);
+    let is_misspelling = !is_extension(key) && meant.is_some_and(|meant| !ignored.contains(&meant));
+
+    let hint = meant.map(|meant| format!(" (did you mean {meant}?)")).unwrap_or_default();
+    Problem { is_misspelling, ..Problem::at(place, format!("{what} has the unknown key '{key}'{hint}")) }
 }
 
 #[cfg(test)]

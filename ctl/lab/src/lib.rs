@@ -56,15 +56,17 @@ pub struct Place {
 pub struct Problem {
     pub place: Option<Place>,
     pub message: String,
+    /// Whether this warning is about a misspelled key. Such a lab must not start, but can still be inspected and removed.
+    pub is_misspelling: bool,
 }
 
 impl Problem {
     pub fn at(place: Place, message: impl Display) -> Problem {
-        Problem { place: Some(place), message: message.to_string() }
+        Problem { place: Some(place), ..Problem::of_file(message) }
     }
 
     pub fn of_file(message: impl Display) -> Problem {
-        Problem { place: None, message: message.to_string() }
+        Problem { place: None, message: message.to_string(), is_misspelling: false }
     }
 }
 

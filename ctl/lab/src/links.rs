@@ -331,6 +331,9 @@ fn check(nodes: &BTreeMap<String, Node>, name: &str, interface: &str, place: Pla
 
 const KEYS: &[&str] = &["endpoints", "mtu", "type", "labels", "vars", "ipv4", "ipv6", "netem"];
 
+/// The keys of links and endpoints that have no effect.
+const IGNORED_KEYS: &[&str] = &["labels", "vars", "ipv4", "ipv6"];
+
 /// Reads a link.
 ///
 /// # Errors
@@ -383,7 +386,7 @@ pub fn link(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<Link, Problem> {
             }
             "type" | "labels" | "vars" => {}
             "ipv4" | "ipv6" => warnings.push(addresses(place)),
-            _ => warnings.push(unknown(place, &key, "a link", KEYS.iter().copied())),
+            _ => warnings.push(unknown(place, &key, "a link", KEYS.iter().copied(), IGNORED_KEYS)),
         }
     }
 
@@ -432,7 +435,13 @@ fn endpoint(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<Endpoint, Problem
                 "netem" => netem = netem::read(value, warnings)?,
                 "labels" | "vars" => {}
                 "ipv4" | "ipv6" => warnings.push(addresses(place)),
-                _ => warnings.push(unknown(place, &key, "a link endpoint", ENDPOINT_KEYS.iter().copied())),
+                _ => warnings.push(unknown(
+                    place,
+                    &key,
+                    "a link endpoint",
+                    ENDPOINT_KEYS.iter().copied(),
+                    IGNORED_KEYS,
+                )),
             }
         }
     }

@@ -7,7 +7,7 @@ use vswitch_proto::command::{
 };
 use vswitch_proto::id::FileDigest;
 
-use crate::levels::{Text, unknown};
+use crate::levels::{Text, is_extension, unknown};
 use crate::node::boolean;
 use crate::topology::Lab;
 use crate::yaml::{Entry, Value, Yaml};
@@ -368,7 +368,11 @@ fn read_settings(
                     (seed.ok_or_else(|| bad("give a whole number, 1 or greater"))?, true);
             }
             key if Impairment::KEYS.contains(&key) => netem.set(key, &text).map_err(|reason| bad(&reason))?,
-            _ => warnings.push(unknown(place, &key, "netem", Impairment::KEYS.into_iter().chain(KEYS))),
+            // Any key that is left out would change the results of an experiment.
+            _ => warnings.push(Problem {
+                is_misspelling: !is_extension(&key),
+                ..unknown(place, &key, "netem", Impairment::KEYS.into_iter().chain(KEYS), &[])
+            }),
         }
     }
 

@@ -63,7 +63,7 @@ impl Stages {
             let index = position(&Text { place, text: own.clone() }, "stage", &STAGES)?;
             for Entry { place, key, value } in value.into_map("a stage")? {
                 if key != "wait-for" && key != "exec" {
-                    warnings.push(unknown(place, &key, "a stage", ["wait-for", "exec"].into_iter()));
+                    warnings.push(unknown(place, &key, "a stage", ["wait-for", "exec"].into_iter(), &[]));
                     continue;
                 }
 
@@ -113,7 +113,7 @@ fn fields<const N: usize>(
                 texts[index] =
                     Text { place: value.place, text: value.into_text(&format!("{key} of {list}"))? }
             }
-            None => warnings.push(unknown(place, &key, list, keys.iter().map(|(known, _)| *known))),
+            None => warnings.push(unknown(place, &key, list, keys.iter().map(|(known, _)| *known), &[])),
         }
     }
     Ok(texts)

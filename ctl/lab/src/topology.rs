@@ -202,6 +202,7 @@ struct File {
 }
 
 const KEYS: &[&str] = &["name", "prefix", "encrypted", "mgmt", "topology", "settings", "debug"];
+const IGNORED_KEYS: &[&str] = &["settings", "debug"];
 
 impl File {
     fn read(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<File, Problem> {
@@ -221,10 +222,10 @@ impl File {
                 }
                 "mgmt" => management = Management::read(value.into_map("mgmt")?, warnings)?,
                 "topology" => topology = Some(Topology::read(value, warnings)?),
-                "settings" | "debug" => {
+                key if IGNORED_KEYS.contains(&key) => {
                     warnings.push(Problem::at(place, format!("{key} has no effect in vswitch")));
                 }
-                _ => warnings.push(unknown(place, &key, "the file", KEYS.iter().copied())),
+                _ => warnings.push(unknown(place, &key, "the file", KEYS.iter().copied(), IGNORED_KEYS)),
             }
         }
 
@@ -264,7 +265,7 @@ impl Management {
             } else if MANAGEMENT_ELSEWHERE.contains(&key.as_str()) {
                 warnings.push(Problem::at(place, format!("{key} of mgmt has no effect in vswitch")));
             } else {
-                warnings.push(unknown(place, &key, "mgmt", MANAGEMENT_KEYS.iter().copied()));
+                warnings.push(unknown(place, &key, "mgmt", MANAGEMENT_KEYS.iter().copied(), &[]));
             }
         }
 
@@ -335,7 +336,7 @@ impl Topology {
                 "groups" => groups = levels(value, "group", warnings)?,
                 "nodes" => nodes = levels(value, "node", warnings)?,
                 "links" => links = value.into_list("links")?,
-                _ => warnings.push(unknown(place, &key, "topology", TOPOLOGY_KEYS.iter().copied())),
+                _ => warnings.push(unknown(place, &key, "topology", TOPOLOGY_KEYS.iter().copied(), &[])),
             }
         }
 

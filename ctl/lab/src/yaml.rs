@@ -85,7 +85,7 @@ fn problem(error: &serde_saphyr::Error) -> Problem {
         Some((limit, what)) => format!("the file has more than {limit} {what}"),
         None => format!("invalid YAML: {}", describe(error.original_error())),
     };
-    Problem { place: error.location().map(place), message }
+    Problem { place: error.location().map(place), ..Problem::of_file(message) }
 }
 
 /// Describes a parser error in one line, without its position.
@@ -432,7 +432,7 @@ mod tests {
             ("~: 1\n", "invalid YAML"),
             ("[a]: 1\n", "invalid YAML"),
         ] {
-            let Problem { place, message } = parse(text).unwrap_err();
+            let Problem { place, message, .. } = parse(text).unwrap_err();
             println!("{text:?}: {message}");
             assert!(place.is_some() && message.contains(expected), "{text:?}: {message}");
             assert!(["line ", "column", "Option"].iter().all(|word| !message.contains(word)), "{message}");
