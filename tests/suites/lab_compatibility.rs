@@ -62,8 +62,7 @@ fn nodes_get_their_first_link_and_lose_their_last_one_live() {
 fn a_node_is_recreated_if_a_live_change_is_killed_before_its_commands_ran() {
     let lab = Lab::new();
     // The command names eth1, so it runs again for that interface, and then blocks for as long as the file exists.
-    let command =
-        "touch /run/go/reached; while [ -e /run/go/block ]; do sleep 0.1; done; ip link set eth1 alias done";
+    let command = "touch /run/go/reached; while [ -e /run/go/block ]; do sleep 0.1; done; ip link set eth1 alias done || true";
     let nodes = format!("a: {{binds: ['go:/run/go'], exec: [\"sh -c '{command}'\"]}}, b: {{}}");
     lab.sh("mkdir /tmp/go");
     write(&lab, &nodes, "");

@@ -437,10 +437,10 @@ fn half_a_failure_takes_back_what_it_made() {
     assert_says(&lab.fails(&["lab", "up", "--strict", "/tmp/x.clab.yml"], 2), &["did you mean image?"]);
     assert_says(&lab.fails(&["lab", "up", "/tmp/y.clab.yml"], 3), &["/tmp/y.clab.yml"]);
 
-    // A failing `exec` command causes a warning, but the lab still starts.
+    // A failing `exec` command is an error, but the lab stays.
     write("name: x\ntopology: {nodes: {a: {exec: ['ls /no-such-file', 'true']}}}\n");
     let up = lab.run(&["sh", "-c", "cd /tmp && exec /mnt/vswitchctl lab up"]);
-    assert_eq!((up.code, up.stderr.lines().count()), (0, 1), "{up:?}");
+    assert_eq!((up.code, up.stderr.lines().count()), (1, 2), "{up:?}");
     assert_says(&up.stderr, &["warning: node a: ls /no-such-file: exit code 2: ", "No such file"]);
 
     // A bridge on the host is not silently mistaken for a lab's bridge.
@@ -463,7 +463,7 @@ fn half_a_failure_takes_back_what_it_made() {
         &lab.fails(&["lab", "down", "/tmp/other"], 4),
         &["a lab named x already exists, created from /tmp/x.clab.yml", "vswitchctl lab down --name x"],
     );
-    assert_eq!(lab.ok(&["ps", "--format={{.Names}}"]), "clab-x-a\n");
+    assert_eq!(lab.ok(&["ps", "--format={{.Names}}"]), "clab-x-a.new\n");
 }
 
 #[test]

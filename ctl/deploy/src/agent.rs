@@ -3,6 +3,8 @@
 //! The first host, where the user runs the command, sends the same [requests](Request) to itself and to the other hosts. On the
 //! other hosts, `vswitchctl lab part -` reads them in [`serve`].
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::fs::File;
 use std::io::Read;
 use std::os::fd::AsFd;
@@ -27,14 +29,14 @@ use crate::background::spawn_watcher;
 use crate::create::Creator;
 use crate::directory::{Directory, labs, watcher_problem};
 use crate::discovery::Discovery;
-use crate::engine::{default_runtime, installed};
+use crate::engine::{Engine, default_runtime, installed};
 use crate::file::{check, check_path};
 use crate::json_lines::{line, receive};
 use crate::ownership::Claimant;
 use crate::protocol::{Definition, Hello, HostState, Request, Response};
 use crate::remote_nodes::{self, RemoteNodes};
 use crate::remove::Remover;
-use crate::shared_names::warn_if_shared;
+use crate::shared_names::SharedName;
 use crate::stages::run_steps;
 use crate::transfer::{self, Archive};
 use crate::vm::nodes::{self, Vms};
@@ -114,7 +116,9 @@ impl Agent {
                 }
             }
             Request::Discover { lab, first } => {
-                return self.discover(lab.as_ref(), &first).await.map(Response::State);
+                let mut state = self.discover(lab.as_ref(), &first).await?;
+                self.compare_with_definition(&mut state).await;
+                return Ok(Response::State(state));
             }
             Request::RestartSchedules { links, start_ms } => {
                 if let (Some(creator), Some(remover)) = (&self.creator, &self.remover) {
@@ -126,8 +130,6 @@ impl Agent {
             Request::Watch => {
                 if let Some(definition) = &self.definition {
                     spawn_watcher(&self.client, self.locked()?, definition)?;
-                    // This is the last request of `lab up`, so of two labs that start at once, at least one sees the other.
-                    warn_if_shared(&definition.lab, definition.runtime.unwrap_or_else(default_runtime)).await;
                 }
             }
             Request::RemoveDisks => self.delete_disks(&self.own_disks()?)?,
@@ -178,7 +180,16 @@ impl Agent {
         self.definition = Some(definition.clone());
         let owner = definition.owner();
         let Definition {
-            mut lab, file, shared_file, directory, runtime, ssh_keys, names, reconfigure, ..
+            mut lab,
+            file,
+            shared_file,
+            directory,
+            runtime,
+            ssh_keys,
+            names,
+            reconfigure,
+            strictness,
+            ..
         } = definition;
 
         let own = self.locked()?;
@@ -211,6 +222,7 @@ impl Agent {
             records,
             own.kept_impairments(),
             reconfigure,
+            strictness,
             vms,
             runtime,
             stop.clone(),
@@ -265,10 +277,35 @@ impl Agent {
             watcher_problem,
             has_disks: disks.as_ref().is_some_and(|disks| !disks.is_empty()),
             disks,
+            other_daemon: discovery.other_daemon.clone(),
+            ..HostState::default()
         };
 
         self.remover = Some(Arc::new(Remover::of(self.client.clone(), discovery)));
         Ok(state)
+    }
+
+    /// Adds the findings that only `lab up` needs. The watcher must not get them, or it would not restore a node with an old image.
+    async fn compare_with_definition(&self, state: &mut HostState) {
+        let Some(creator) = &self.creator else { return };
+        state.failed_nodes = creator.failed().clone();
+        state.shared_name = SharedName::find(&creator.lab, creator.runtime).await;
+
+        let mut ids = BTreeMap::new();
+        for status in &state.statuses {
+            let image = creator.lab.nodes.get(&status.node).and_then(|node| node.image.as_ref());
+            let Some((runtime, image)) = status.runtime.zip(image) else { continue };
+            let id = match ids.entry((runtime, image)) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(unknown) => unknown.insert(Engine::new(runtime).image_id(image).await),
+            };
+
+            if id.as_ref().is_some_and(|id| *id != status.image_id)
+                && let Some(node) = state.found.nodes.get_mut(&status.node)
+            {
+                node.outdated = Some(format!("the image {image} changed"));
+            }
+        }
     }
 
     pub async fn run_steps(&self, steps: Vec<Step>, stop: &Stop) -> Result<(), Failure> {

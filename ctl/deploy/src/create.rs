@@ -6,13 +6,16 @@ use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use ipnet::IpNet;
+use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use vswitch_cli::client::{Call, Client};
 use vswitch_cli::failure::{CONFLICT, FAILED, Failure, NOT_FOUND, complain, warn};
 use vswitch_cli::interrupt::{Stop, interrupted, stopped};
 use vswitch_lab::change::commands_for;
 use vswitch_lab::plan::{STARTING_SUFFIX, Step};
-use vswitch_lab::run_args::{IPV4, IPV6, labels as labels_of, run_builtin, run_image, subnets};
+use vswitch_lab::run_args::{
+    IPV4, IPV6, SHARED_NETWORK, labels as labels_of, run_builtin, run_image, subnets,
+};
 use vswitch_lab::startup::{Moment, StageCommand, Startup};
 use vswitch_lab::{Kind, Lab, NetworkMode, Node, Pull, labels};
 use vswitch_proto::api::{
@@ -26,10 +29,12 @@ use vswitch_proto::id::Name;
 use crate::container::Container;
 use crate::engine::{Engine, Inspected, Runtime, is_of_container, runtime_of, runtimes};
 use crate::kept_impairments::{KeptImpairments, Setting};
+use crate::other_daemons::own_socket;
+use crate::protocol::Strictness;
 use crate::records::{Records, run_of};
 use crate::remove::Remover;
 use crate::vm::nodes::Vms;
-use crate::{RunParser, about, node_timeout};
+use crate::{RunParser, about, engine_env, node_timeout};
 
 mod impairments;
 
@@ -64,6 +69,11 @@ pub struct Creator {
     restored: Mutex<BTreeMap<String, Vec<Setting>>>,
     /// Whether the user has asked for a new lab, which does not get the old one's impairments.
     reconfigure: bool,
+    strictness: Strictness,
+    /// The nodes in which a command has failed, if that is an error.
+    failed: Mutex<BTreeSet<String>>,
+    /// Value of the `lab.socket` label on nodes with an image.
+    socket: OnceCell<String>,
     vms: Vms,
     /// The container engine for nodes that do not specify one.
     pub runtime: Runtime,
@@ -89,6 +99,7 @@ impl Creator {
         records: Records,
         kept: KeptImpairments,
         reconfigure: bool,
+        strictness: Strictness,
         vms: Vms,
         runtime: Runtime,
         stop: Stop,
@@ -105,6 +116,9 @@ impl Creator {
             kept,
             restored: Mutex::default(),
             reconfigure,
+            strictness,
+            failed: Mutex::default(),
+            socket: OnceCell::new(),
             vms,
             runtime,
             stop,
@@ -241,8 +255,18 @@ impl Creator {
                 continue;
             }
 
-            let mut words =
-                vec!["network".into(), "create".into(), format!("--label={}=", labels::MANAGEMENT)];
+            let is_own = name == self.lab.own_network_name();
+            let is_automatic = !management.has_default_subnets && management.ipv4.is_none();
+            if is_own && is_automatic && runtime == Runtime::Docker {
+                self.reserve_default_subnets(&engine).await;
+            }
+
+            let label = if is_own {
+                format!("--label={}={}", labels::OWN_MANAGEMENT, self.lab.name)
+            } else {
+                format!("--label={}=", labels::MANAGEMENT)
+            };
+            let mut words = vec!["network".into(), "create".into(), label];
             words.extend(subnets(management));
             let option = match runtime {
                 Runtime::Docker => MTU_OPTION,
@@ -266,6 +290,16 @@ impl Creator {
             }
         }
         Ok(())
+    }
+
+    /// Creates the shared management network. Docker's third automatic subnet is 172.20.0.0/16, and while a lab's own network had it,
+    /// no lab with the default subnets could start.
+    async fn reserve_default_subnets(&self, engine: &Engine) {
+        let label = format!("--label={}=", labels::MANAGEMENT);
+        let [ipv4, ipv6] = [IPV4, IPV6].map(|subnet| format!("--subnet={subnet}"));
+        let words = ["network", "create", &label, "--ipv6", &ipv4, &ipv6, SHARED_NETWORK];
+        // This fails if the network exists or the subnets are taken, and then there is nothing to reserve.
+        let _ = engine.call(&words, Some(&self.lock)).await;
     }
 
     async fn has_builtin_management(&self) -> Result<bool, Failure> {
@@ -324,6 +358,9 @@ impl Creator {
 
     /// Starts a node. For the host or an external container, only connects its links.
     async fn add(&self, node: &Node) -> Result<(), Failure> {
+        // This may be the command's second attempt.
+        self.failed().remove(&node.name);
+
         self.run_stage(node, Moment::BeforeCreation).await?;
         if matches!(node.kind, Kind::ExtContainer | Kind::Host) {
             self.run_stage(node, Moment::BeforeLinks).await?;
@@ -385,23 +422,7 @@ impl Creator {
         let engine = self.engine(node);
         let of_lab = |other: &String| self.lab.nodes.get(other).map(|node| node.container.as_str());
         let joined = joined.map(|other| of_lab(other).unwrap_or(other));
-        let mut words = run_image(&self.lab, node, &self.file, joined);
-
-        let env_file = self.records.env_file(&node.container);
-        // An engine's file cannot hold a line break. Do not use the command's environment instead: a name could be `PATH`.
-        let variables = node.extras.env_files.iter().map(|(name, value)| format!("{name}={value}"));
-        let (multi_line, plain): (Vec<_>, Vec<_>) =
-            variables.partition(|variable| variable.contains(['\n', '\r']));
-        words.splice(1..1, multi_line.iter().map(|variable| format!("--env={variable}")));
-        if !plain.is_empty() {
-            vswitch_cli::private_file::write(&env_file, (plain.join("\n") + "\n").as_bytes())?;
-            words.insert(1, format!("--env-file={}", env_file.display()));
-        }
-
-        let id = self.call(&engine, &words).await;
-        // Most nodes have no such file.
-        let _ = std::fs::remove_file(env_file);
-        let id = id?;
+        let id = self.run_in_engine(node, joined).await?;
 
         self.run_stage(node, Moment::BeforeLinks).await?;
         if is_joined && self.lab.links_of(&node.name).is_empty() {
@@ -421,6 +442,30 @@ impl Creator {
         }
         let container = Container::Engine(engine, id);
         Err(container.exit_failure(&container.process().await?).await)
+    }
+
+    /// Starts the container of a node with an image, and returns its ID.
+    async fn run_in_engine(&self, node: &Node, joined: Option<&str>) -> Result<String, Failure> {
+        let socket = self.socket.get_or_try_init(|| own_socket(&self.client)).await?;
+        let mut flags = vec![format!("--label={}={socket}", labels::SOCKET)];
+
+        let env = engine_env::for_command(node);
+        flags.extend(env.keys().map(|name| format!("--env={name}")));
+
+        let env_file = self.records.env_file(&node.container);
+        let plain = engine_env::for_file(node);
+        if !plain.is_empty() {
+            vswitch_cli::private_file::write(&env_file, plain.as_bytes())?;
+            flags.push(format!("--env-file={}", env_file.display()));
+        }
+
+        let mut words = run_image(&self.lab, node, &self.file, joined);
+        words.splice(1..1, flags);
+        let id = self.call(&self.engine(node).with_env(env), &words).await;
+
+        // Most nodes have no such file.
+        let _ = std::fs::remove_file(env_file);
+        id
     }
 
     /// Creates the container of a node without an image. Until the lab has a container in the management network, another lab's
@@ -657,7 +702,7 @@ impl Creator {
         Ok(())
     }
 
-    /// Runs a node's commands. As in containerlab, a failed command only causes a warning. A command's flag suppresses it.
+    /// Runs a node's commands. A failed command is reported, unless its flag is set, and the lab's start continues.
     async fn run_commands(
         &self,
         node: &Node,
@@ -671,6 +716,9 @@ impl Creator {
             {
                 self.check_running(node).await?;
                 warn(format_args!("node {}: {}: {reason}", node.name, command.join(" ")));
+                if self.strictness.applies_to(node) {
+                    self.failed().insert(node.name.clone());
+                }
             }
         }
         Ok(())
@@ -722,6 +770,10 @@ impl Creator {
         self.started.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    pub fn failed(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.failed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Checks that a node that this command created is still running [`STARTUP`] after its start, and that the QEMU of a
     /// virtual machine has started.
     async fn check_running(&self, node: &Node) -> Result<(), Failure> {
@@ -746,10 +798,14 @@ impl Creator {
         container.check_running().await
     }
 
-    /// Marks a node as ready by removing the [`STARTING_SUFFIX`] from its container name. `vswitchd` has no container to rename
-    /// for a Docker or Podman node that shares another network namespace and has no links.
+    /// Marks a node as ready by removing the [`STARTING_SUFFIX`] from its container name, unless one of its commands has failed.
+    /// `vswitchd` has no container to rename for a Docker or Podman node that shares another network namespace and has no links.
     async fn finish(&self, node: &Node) -> Result<(), Failure> {
         self.check_running(node).await?;
+        if self.failed().contains(&node.name) {
+            return Ok(());
+        }
+
         let call = Call::post(&["containers", &self.current_name(&node.name), "rename"]);
         self.started().remove(&node.name);
         match self.client.perform(call.query("name", node.container.as_str())).await {

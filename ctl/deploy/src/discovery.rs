@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use tokio::sync::OnceCell;
 use vswitch_cli::client::{Call, Client};
 use vswitch_cli::failure::{Failure, warn};
 use vswitch_lab::plan::{Found, FoundNode, STARTING_SUFFIX};
@@ -13,6 +14,7 @@ use vswitch_proto::id::{EndpointId, FileDigest, InterfaceName, MacAddr, Name};
 
 use crate::directory::labs;
 use crate::engine::{Engine, Inspected, Runtime};
+use crate::other_daemons::{Daemon, own_socket};
 use crate::records::{Records, run_of};
 
 /// State of a node whose container no longer exists, but whose network namespace does.
@@ -43,6 +45,14 @@ pub struct NodeStatus {
     pub settings: String,
     #[serde(skip)]
     pub is_ready: bool,
+    #[serde(skip)]
+    pub exit_code: i32,
+    /// ID of the image that the container was created from.
+    #[serde(skip)]
+    pub image_id: String,
+    /// The reason to recreate the container even if the topology file has not changed.
+    #[serde(skip)]
+    pub outdated: Option<String>,
     /// The engine that runs the container, or `None` if `vswitchd` runs it.
     #[serde(skip)]
     pub runtime: Option<Runtime>,
@@ -104,6 +114,10 @@ impl NodeStatus {
 
 #[derive(Debug, Default)]
 pub struct Discovery {
+    /// Name of the lab, or `None` for all labs.
+    pub lab: Option<String>,
+    /// The socket of another running daemon whose nodes were left out.
+    pub other_daemon: Option<String>,
     /// The container engines that responded.
     pub engines: Vec<Engine>,
     pub statuses: Vec<NodeStatus>,
@@ -159,38 +173,71 @@ impl Discovery {
             }
         }
 
-        let mut engines = Vec::new();
+        let mut discovery = Discovery { lab: lab.map(String::from), networks, ..Discovery::default() };
         for engine in asked.into_iter().map(Engine::new) {
-            let containers = match engine.containers(lab).await {
-                Ok(containers) => containers,
+            match engine.containers(lab).await {
+                Ok(containers) => discovery.add_engine(client, engine, containers, &mut statuses).await?,
                 Err(failure) if lab.is_some() && named.contains(&engine.runtime) => return Err(failure),
-                Err(failure) => {
-                    // An engine that no lab uses may simply not be running, so do not warn about it.
-                    if named.contains(&engine.runtime) {
-                        warn(failure);
-                    }
-                    continue;
-                }
-            };
-
-            for container in containers {
-                let is_joined = container.is_joined();
-                let status = NodeStatus::of_engine(engine.runtime, container);
-                let key = (status.lab_name.clone(), status.node.clone());
-                let known = statuses.remove(&key).unwrap_or_default();
-                statuses.insert(key, status.with_adopted(known, is_joined));
+                Err(failure) if named.contains(&engine.runtime) => warn(failure),
+                // An engine that no lab uses may simply not be running, so do not warn about it.
+                Err(_) => {}
             }
-            engines.push(engine);
         }
 
         let mut statuses: Vec<NodeStatus> = statuses.into_values().collect();
-        statuses.extend(external_nodes(lab.unwrap_or_default(), &ports, &networks, &statuses));
+        statuses.extend(external_nodes(lab.unwrap_or_default(), &ports, &discovery.networks, &statuses));
         add_impairments(&mut statuses, client.fetch(crate::impairments::list()).await?);
-        Ok(Discovery { engines, statuses, networks })
+        Ok(Discovery { statuses, ..discovery })
     }
 
-    /// Finds out which nodes without an image have restarted. This takes one request for each such node.
+    /// Merges an engine's containers into `statuses`, whose keys are the names of the lab and the node. The containers of another
+    /// running daemon are left out.
+    async fn add_engine(
+        &mut self,
+        client: &Client,
+        engine: Engine,
+        containers: Vec<Inspected>,
+        statuses: &mut BTreeMap<(String, String), NodeStatus>,
+    ) -> Result<(), Failure> {
+        let own = OnceCell::new();
+        for container in containers {
+            let socket = container.label(labels::SOCKET).map(String::from);
+            let is_joined = container.is_joined();
+            let mut status = NodeStatus::of_engine(engine.runtime, container);
+            let key = (status.lab_name.clone(), status.node.clone());
+
+            // A daemon keeps the nodes that it has linked, even if its socket has moved since.
+            let is_linked = statuses.get(&key).is_some_and(|known| known.namespace == status.namespace);
+            if let Some(socket) = socket.filter(|_| !is_linked) {
+                match Daemon::at(&socket, own.get_or_try_init(|| own_socket(client)).await?).await {
+                    Daemon::This => {}
+                    Daemon::Other => {
+                        self.other_daemon = Some(socket);
+                        continue;
+                    }
+                    // A label cannot be changed, and the old one would let a third daemon take the container.
+                    Daemon::Gone => status.outdated = Some("the vswitchd that it belonged to is gone".into()),
+                }
+            }
+
+            let known = statuses.remove(&key).unwrap_or_default();
+            statuses.insert(key, status.with_adopted(known, is_joined));
+        }
+
+        self.engines.push(engine);
+        Ok(())
+    }
+
+    /// Finds out which nodes without an image have restarted, and how others have exited. This takes one request for each such node.
     pub async fn inspect_builtin(&mut self, client: &Client) -> Result<(), Failure> {
+        let has_exited = |status: &&mut NodeStatus| status.runtime.is_none() && status.state == "exited";
+        for status in self.statuses.iter_mut().filter(has_exited) {
+            match client.fetch::<Container>(Call::get(&["containers", &status.container_id])).await {
+                Err(failure) if failure.is_not_found() => {}
+                found => status.exit_code = found?.state.exit_code,
+            }
+        }
+
         let is_builtin = |status: &NodeStatus| {
             status.kind == Kind::Linux.as_str() && status.runtime.is_none() && status.is_running()
         };
@@ -237,6 +284,8 @@ impl Discovery {
                 is_ready: status.is_ready,
                 is_running: status.is_running() || status.state == RESTARTED,
                 is_restarted: status.state == RESTARTED,
+                exit_code: status.exit_code,
+                outdated: status.outdated.clone(),
                 digest: status.digest.clone(),
                 settings: status.settings.clone(),
                 links: status.links.clone(),
@@ -373,6 +422,8 @@ impl NodeStatus {
             name: container.name.trim_start_matches('/').into(),
             container_id: container.id,
             image: container.config.image,
+            image_id: container.image,
+            exit_code: container.state.exit_code,
             state: container.state.status,
             namespace: format!("/proc/{}/ns/net", container.state.pid),
             ipv4_address: first(|endpoint| &endpoint.ipv4),

@@ -14,6 +14,7 @@ use crate::artifacts;
 use crate::coordinator::{Coordinator, check};
 use crate::directory::{Directory, hosts_of, set_hosts};
 use crate::hosts::LocalHost;
+use crate::outcome::FailedNodes;
 use crate::ownership::Claimant;
 use crate::protocol::{HostState, Request};
 use crate::query::{SelectedLab, Selector, no_lab};
@@ -45,6 +46,8 @@ pub async fn down(client: Client, selector: &Selector, force: bool, cleanup: boo
     let mut files = state.get(&None).into_iter().flat_map(|state| &state.statuses).map(|status| &status.file);
     let file = file.or_else(|| files.find(|file| file.starts_with('/')).cloned());
     let deletions = claimant.unwrap_or_else(|| Claimant::of_name(&state, &here)).deletions(&state, &here);
+
+    FailedNodes::of(&here.labs, &lab).clear();
 
     let is_empty = |state: &HostState| state.found.nodes.is_empty() && state.found.networks.is_empty();
     if state.values().all(is_empty) && deletions.is_empty() && coordinator.unreachable.is_empty() {
@@ -91,7 +94,12 @@ pub async fn down(client: Client, selector: &Selector, force: bool, cleanup: boo
     }
 
     if cleanup && let Some(file) = file {
-        artifacts::remove(&client, &lab, &file).await?;
+        match state.values().find_map(|state| state.other_daemon.as_ref()) {
+            Some(socket) => warn(format_args!(
+                "keeping the directory clab-{lab}, because the vswitchd at {socket} has a lab with this name"
+            )),
+            None => artifacts::remove(&client, &lab, &file).await?,
+        }
     }
     Ok(lab)
 }

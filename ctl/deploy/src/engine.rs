@@ -41,6 +41,8 @@ pub struct Engine {
     pub runtime: Runtime,
     /// Interrupt flag. When it becomes true, any running `docker` or `podman` command is aborted.
     stop: Option<Stop>,
+    /// Additional environment variables of the `docker` or `podman` command.
+    env: BTreeMap<String, String>,
 }
 
 /// A container as reported by the engine's `inspect` command.
@@ -50,6 +52,9 @@ pub struct Inspected {
     pub id: String,
     /// The container's name. Docker prefixes it with a slash.
     pub name: String,
+    /// ID of the image that the container was created from.
+    #[serde(default)]
+    pub image: String,
     pub state: InspectedState,
     #[serde(default)]
     pub restart_count: u32,
@@ -168,12 +173,16 @@ pub fn runtimes(lab: &Lab, default_runtime: Runtime) -> BTreeSet<Runtime> {
 
 impl Engine {
     pub fn new(runtime: Runtime) -> Engine {
-        Engine { runtime, stop: None }
+        Engine { runtime, stop: None, env: BTreeMap::new() }
     }
 
     /// Returns this engine, configured to abort its commands when `stop` becomes true.
     pub fn until(self, stop: Stop) -> Engine {
         Engine { stop: Some(stop), ..self }
+    }
+
+    pub fn with_env(self, env: BTreeMap<String, String>) -> Engine {
+        Engine { env, ..self }
     }
 
     /// Runs an engine command and returns its standard output.
@@ -186,6 +195,7 @@ impl Engine {
         // because it may start a long-running process that would never release the lock.
         let stdin = stdin.filter(|_| self.runtime == Runtime::Docker).and_then(|file| file.try_clone().ok());
         let mut command = Command::new(program);
+        command.envs(&self.env);
         // Use a separate process group, so that ctrl-c reaches only this process, which then kills the command.
         command.args(words).stdin(stdin.map_or_else(Stdio::null, Stdio::from)).process_group(0);
         let output = tokio::process::Command::from(command).kill_on_drop(true).output();
@@ -245,6 +255,11 @@ impl Engine {
             let program = self.runtime.program();
             Failure::new(FAILED, format_args!("{program} inspect printed something unexpected: {error}"))
         })
+    }
+
+    /// Returns the ID of the image that has this name now, if there is one.
+    pub async fn image_id(&self, image: &str) -> Option<String> {
+        self.call(&["image", "inspect", "--format={{.Id}}", image], None).await.ok()
     }
 
     /// Whether a container has exited. Waits briefly, because the engine notices the exit shortly after the process ends.

@@ -215,9 +215,11 @@ pub fn read_startup_configs(lab: &mut Lab) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Checks that all host paths that the nodes refer to exist. This runs before anything is changed.
+/// Checks that all host paths that the nodes refer to exist, and that their variables can be passed. This runs before anything is changed.
 pub fn check(lab: &Lab, has_disk: impl Fn(&str) -> bool) -> Result<(), Failure> {
     for node in lab.nodes.values() {
+        crate::engine_env::check(node)?;
+
         // Warn, because containerlab would connect the nodes to the host's existing bridge.
         let is_bridge = node.kind == Kind::Bridge || node.labels.contains_key(labels::BRIDGE);
         if is_bridge && Path::new("/sys/class/net").join(&node.name).join("bridge").exists() {

@@ -2,7 +2,7 @@
 //!
 //! `up` and `down` implement the commands that make changes, and `query` those that do not. `file` finds the topology file, and
 //! `directory` locks the lab. `watch` is the background process that restores restarted nodes, which it detects with `records`.
-//! `artifacts` writes the files that other tools read. `ownership` decides which disks a lab may boot and delete.
+//! `outcome` decides whether `lab up` has succeeded. `artifacts` writes the files that other tools read. `ownership` decides which disks a lab may boot and delete.
 //! `run` starts the user's own program in a node's network, and `names` lets other commands accept the names of nodes.
 //!
 //! Each host of a lab runs an `agent`. On that host, `discovery` finds what already exists, `create` and `remove` run the steps
@@ -24,6 +24,7 @@ mod disk;
 mod disk_owner;
 mod down;
 mod engine;
+mod engine_env;
 mod file;
 mod hosts;
 mod impairment_files;
@@ -32,6 +33,8 @@ mod json_lines;
 mod kept_impairments;
 mod names;
 mod node_files;
+mod other_daemons;
+mod outcome;
 mod ownership;
 mod protocol;
 mod query;

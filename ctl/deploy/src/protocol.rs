@@ -1,8 +1,10 @@
 //! The messages between the coordinator of a lab and the agents on its hosts. Between hosts, each is [a line of JSON](crate::json_lines).
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
-use vswitch_lab::Lab;
 use vswitch_lab::plan::{Found, Step};
+use vswitch_lab::{Lab, Node};
 use vswitch_proto::api::Info;
 use vswitch_proto::id::Name;
 use vswitch_proto::wire::vxlan::overhead_bytes;
@@ -11,6 +13,7 @@ use crate::discovery::NodeStatus;
 use crate::disk_owner::{DiskStatus, Owner};
 use crate::engine::Runtime;
 use crate::remote_nodes::RemoteNodes;
+use crate::shared_names::SharedName;
 use crate::transfer::Entry;
 
 /// Version of the protocol between the hosts of a lab. Hosts with different versions refuse to work together.
@@ -91,6 +94,29 @@ pub struct Definition {
     /// Whether the existing lab is removed first, together with its impairments.
     #[serde(default)]
     pub reconfigure: bool,
+    #[serde(default)]
+    pub strictness: Strictness,
+}
+
+/// The nodes in which a failed command is an error. In the others, it only causes a warning.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub enum Strictness {
+    #[default]
+    NoNodes,
+    /// The lab's containers without an image. Files that were written for containerlab have none, and often have commands that
+    /// fail harmlessly.
+    BuiltinNodes,
+    AllNodes,
+}
+
+impl Strictness {
+    pub fn applies_to(self, node: &Node) -> bool {
+        match self {
+            Strictness::NoNodes => false,
+            Strictness::BuiltinNodes => node.kind.is_own() && node.image.is_none(),
+            Strictness::AllNodes => true,
+        }
+    }
 }
 
 impl Definition {
@@ -165,6 +191,15 @@ pub struct HostState {
     /// The list of those disks. Version 0.4.0 and earlier do not send it.
     #[serde(default)]
     pub disks: Option<Vec<DiskStatus>>,
+    /// The nodes in which a command of this `lab up` has failed.
+    #[serde(default)]
+    pub failed_nodes: BTreeSet<String>,
+    /// The socket of another `vswitchd` that has a lab with this name in one of the host's container engines.
+    #[serde(default)]
+    pub other_daemon: Option<String>,
+    /// A name of the defined lab that also leads to a node of another lab.
+    #[serde(default)]
+    pub shared_name: Option<SharedName>,
 }
 
 impl HostState {

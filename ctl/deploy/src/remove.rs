@@ -23,6 +23,8 @@ const LEASES_PAUSE: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub struct Remover {
     client: Client,
+    /// Name of the lab.
+    lab: String,
     engines: Vec<Engine>,
     /// The nodes, by their name in the topology file.
     statuses: BTreeMap<String, NodeStatus>,
@@ -31,9 +33,9 @@ pub struct Remover {
 
 impl Remover {
     pub fn of(client: Client, discovery: Discovery) -> Remover {
-        let Discovery { engines, statuses, networks } = discovery;
+        let Discovery { lab, engines, statuses, networks, .. } = discovery;
         let statuses = statuses.into_iter().map(|status| (status.node.clone(), status)).collect();
-        Remover { client, engines, statuses, networks }
+        Remover { client, lab: lab.unwrap_or_default(), engines, statuses, networks }
     }
 
     /// Runs a removal step. It succeeds if the object no longer exists. Objects that do not belong to the lab are never removed.
@@ -147,7 +149,8 @@ impl Remover {
         Ok(())
     }
 
-    /// Removes all management networks that no container uses, regardless of which lab created them.
+    /// Removes all management networks that no container uses, regardless of which lab created them. The exception is another
+    /// lab's own network in an engine, because that lab may be about to start its first container.
     async fn remove_management(&self) -> Result<(), Failure> {
         let networks: Vec<Network> = self.client.fetch(Call::get(&["networks"])).await?;
         let containers: Vec<ContainerSummary> =
@@ -164,9 +167,13 @@ impl Remover {
         }
 
         for engine in &self.engines {
-            let label = format!("--filter=label={}", labels::MANAGEMENT);
-            let found = engine.call(&["network", "ls", "--quiet", &label], None).await?;
-            for network in found.split_whitespace() {
+            let mut found = Vec::new();
+            for label in [labels::MANAGEMENT.into(), format!("{}={}", labels::OWN_MANAGEMENT, self.lab)] {
+                let filter = format!("--filter=label={label}");
+                found.push(engine.call(&["network", "ls", "--quiet", &filter], None).await?);
+            }
+
+            for network in found.iter().flat_map(|list| list.split_whitespace()) {
                 if !is_unused(engine, network).await? {
                     continue;
                 }

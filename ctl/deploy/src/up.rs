@@ -19,11 +19,13 @@ use crate::discovery::{NodeStatus, link_summary};
 use crate::disk_owner::file_ids;
 use crate::engine::Runtime;
 use crate::file::{LabFile, check_path, read_env_files, read_startup_configs};
-use crate::hosts::LocalHost;
+use crate::hosts::{LocalHost, message_prefix};
+use crate::outcome::{self, FailedNodes};
 use crate::ownership::Claimant;
-use crate::protocol::{Definition, HostState, RULES_REVISION, Request, WATCHERS_REVISION};
+use crate::protocol::{Definition, HostState, RULES_REVISION, Request, Strictness, WATCHERS_REVISION};
 use crate::query::no_lab;
 use crate::revisions;
+use crate::shared_names::choose_network;
 use crate::transfer::{self, Archive};
 use crate::{ImpairmentFiles, RunParser};
 
@@ -35,6 +37,7 @@ struct Up {
     impairment_files: ImpairmentFiles,
     claimant: Claimant,
     runtime: Option<Runtime>,
+    strictness: Strictness,
     reconfigure: bool,
     stop: Stop,
 }
@@ -42,7 +45,7 @@ struct Up {
 /// The options of `lab up`.
 pub struct UpOptions {
     pub file: LabFile,
-    /// Whether a warning about the file is an error.
+    /// Whether a warning about the file is an error, and so is a failed command in any kind of node.
     pub strict: bool,
     /// Whether to remove the existing lab first.
     pub reconfigure: bool,
@@ -82,13 +85,14 @@ pub async fn up(client: Client, args: UpOptions) -> Result<Vec<NodeStatus>, Fail
     lab.netem_pitfalls().iter().for_each(warn);
 
     let claimant = Claimant::of_file(&file.shown(), &lab);
-    let up = Up {
+    let mut up = Up {
         here,
         file,
         lab,
         impairment_files,
         claimant,
         runtime: args.runtime,
+        strictness: if args.strict { Strictness::AllNodes } else { Strictness::BuiltinNodes },
         reconfigure: args.reconfigure,
         stop,
     };
@@ -99,18 +103,23 @@ pub async fn up(client: Client, args: UpOptions) -> Result<Vec<NodeStatus>, Fail
         // An unreachable host may still have its part of the lab.
         let hosts = coordinator.occupied(state, hosts_of(&up.here.labs, &up.lab.name));
         set_hosts(&up.here.labs, &up.lab.name, &hosts)?;
+        if result.is_ok() {
+            FailedNodes::of(&up.here.labs, &up.lab.name).store(state)?;
+        }
     }
 
     let closed = coordinator.close(&up.lab.name).await;
     result.and(closed)?;
 
-    let mut statuses: Vec<NodeStatus> = state?.into_values().flat_map(|state| state.statuses).collect();
+    let state = state?;
+    let mut statuses: Vec<NodeStatus> = state.values().flat_map(|state| state.statuses.clone()).collect();
     if statuses.is_empty() {
-        return Err(no_lab(&up.lab.name));
+        return outcome::check(&up.lab, &state).and(Err(no_lab(&up.lab.name)));
     }
     statuses.sort_by_cached_key(|status| (!status.is_own, vswitch_proto::text::natural_key(&status.node)));
 
     artifacts::write(&client, &up.lab, &up.file.directory(), &statuses).await.unwrap_or_else(warn);
+    outcome::check(&up.lab, &state)?;
     login_hint(&up.lab).iter().for_each(complain);
     Ok(statuses)
 }
@@ -172,7 +181,7 @@ async fn lock(
 }
 
 impl Up {
-    async fn deploy(&self, coordinator: &mut Coordinator) -> Result<(), Failure> {
+    async fn deploy(&mut self, coordinator: &mut Coordinator) -> Result<(), Failure> {
         self.check_reachable(coordinator)?;
         coordinator.unreachable.values().for_each(warn);
         coordinator.check_cluster(&self.here.hello)?;
@@ -190,21 +199,32 @@ impl Up {
         self.prepare(coordinator).await?;
         self.upload_impairment_files(coordinator).await?;
 
+        let mut state = self.discover(coordinator).await?;
+        if let Some(own) = choose_network(&self.lab, &state, self.reconfigure)? {
+            self.lab.management = own;
+            self.define(coordinator).await?;
+            state = self.discover(coordinator).await?;
+        }
+
         if self.reconfigure {
-            let state = self.discover(coordinator).await?;
             let plans =
                 state.iter().map(|(host, state)| (host.clone(), plan::down(&state.found, host.is_none())));
             self.claimant.check(&self.lab, &state, &self.here, true)?;
             // A guest whose disk is gone does not have to shut down.
             coordinator.ask(self.claimant.deletions(&state, &self.here), &never()).await?;
             coordinator.remove(&plans.collect()).await?;
+            state = self.discover(coordinator).await?;
         }
 
-        let result = self.apply(coordinator).await;
         // Retry once on a conflict or a missing object. The cause may be a concurrent command for another lab, or an operation
         // still in progress from a killed command.
-        let is_transient = matches!(&result, Err(failure) if matches!(failure.code(), CONFLICT | NOT_FOUND));
-        if is_transient { self.apply(coordinator).await } else { result }?;
+        match self.apply(coordinator, &state).await {
+            Err(failure) if matches!(failure.code(), CONFLICT | NOT_FOUND) => {
+                let state = self.discover(coordinator).await?;
+                self.apply(coordinator, &state).await?;
+            }
+            result => result?,
+        }
 
         let nodes = self.lab.nodes.values().filter(|node| node.kind == Kind::Linux);
         let nodes = nodes.filter(|node| node.host.as_ref().is_none_or(|host| !older.contains(host)));
@@ -292,11 +312,24 @@ impl Up {
             }
         }
 
+        let lock = |host: &HostName| (Some(host.clone()), (Request::Lock(lab.name.clone()), Vec::new()));
+        let locks = coordinator.others().map(lock).collect();
+        coordinator.ask(locks, &self.stop).await?;
+        if !copies.is_empty() {
+            // Check for another lab with the same name first, because the copies would overwrite its files.
+            self.discover(coordinator).await?;
+        }
+
+        coordinator.ask(copies, &self.stop).await?;
+        self.define(coordinator).await
+    }
+
+    /// Sends each host its part of the lab.
+    async fn define(&self, coordinator: &mut Coordinator) -> Result<(), Failure> {
+        let lab = &self.lab;
         let has_vms = lab.nodes.values().any(|node| node.kind == Kind::Vm);
         let ssh_keys = if has_vms { crate::vm::user_keys().await } else { Vec::new() };
 
-        let others = || coordinator.others().cloned().map(Some).collect::<Vec<Option<HostName>>>();
-        let lock = |host| (host, (Request::Lock(lab.name.clone()), Vec::new()));
         let define = |host: Option<HostName>| {
             let definition = Definition {
                 lab: lab.part(host.as_ref()),
@@ -304,47 +337,50 @@ impl Up {
                 names: lab.names_label(host.as_ref()),
                 file: self.here.label(host.as_ref(), &self.file.shown()),
                 shared_file: self.here.shared_label(&self.file.shown()),
-                directory: directory.clone(),
+                directory: self.file.directory(),
                 runtime: self.runtime,
                 reconfigure: self.reconfigure,
+                strictness: self.strictness,
                 ssh_keys: ssh_keys.clone(),
                 file_ids: file_ids(&self.file.shown()),
             };
             (host, (Request::Define(Box::new(definition)), Vec::new()))
         };
 
-        let locks = others().into_iter().map(lock).collect();
-        let definitions = others().into_iter().chain([None]).map(define).collect();
-        coordinator.ask(locks, &self.stop).await?;
-        if !copies.is_empty() {
-            // Check for another lab with the same name first, because the copies would overwrite its files.
-            self.discover(coordinator).await?;
-        }
-
-        for requests in [copies, definitions] {
-            coordinator.ask(requests, &self.stop).await?;
-        }
-        Ok(())
+        let definitions = coordinator.others().cloned().map(Some).chain([None]).map(define).collect();
+        coordinator.ask(definitions, &self.stop).await
     }
 
     /// Returns the existing nodes and networks of the lab on each host.
     ///
     /// # Errors
-    /// When the existing lab was created from a different topology file.
+    /// When the existing lab was created from a different topology file, or another daemon has the names of its containers.
     async fn discover(&self, coordinator: &mut Coordinator) -> Result<Hosts<HostState>, Failure> {
         let state = coordinator.discover(Some(&self.lab.name), &self.here.hello, &self.stop).await?;
         self.check_reachable(coordinator)?;
         check(&state, &self.lab.name, &self.here, &self.file.shown(), self.reconfigure)?;
+
+        for node in self.lab.nodes.values().filter(|node| node.image.is_some()) {
+            if let Some(socket) = state.get(&node.host).and_then(|state| state.other_daemon.as_ref()) {
+                let message = format!(
+                    "{}the vswitchd at {socket} has a lab named {} in the same container engine; give this run another \
+                     name with --name",
+                    message_prefix(node.host.as_ref()),
+                    self.lab.name
+                );
+                return Err(Failure::new(CONFLICT, message));
+            }
+        }
         Ok(state)
     }
 
     /// Creates the missing parts of the lab. On failure, removes what it created.
-    async fn apply(&self, coordinator: &mut Coordinator) -> Result<(), Failure> {
-        let state = self.discover(coordinator).await?;
-        self.claimant.check(&self.lab, &state, &self.here, false)?;
-        coordinator.ask(self.claimant.updates(&state, &self.here), &self.stop).await?;
+    async fn apply(&self, coordinator: &mut Coordinator, state: &Hosts<HostState>) -> Result<(), Failure> {
+        self.claimant.check(&self.lab, state, &self.here, false)?;
+        coordinator.ask(self.claimant.updates(state, &self.here), &self.stop).await?;
 
-        let mut found = found(&state);
+        let mut found = found(state);
+        FailedNodes::of(&self.here.labs, &self.lab.name).mark(&self.lab, &mut found);
         // If the topology file has moved, the nodes are recreated with its new path.
         for (host, there) in &mut found {
             let file = self.here.label(host.as_ref(), &self.file.shown());

@@ -27,7 +27,7 @@ use crate::directory::{Directory, WATCHER, WATCHER_LOG};
 use crate::discovery::{Discovery, NodeStatus, RESTARTED};
 use crate::engine::{default_runtime, runtimes};
 use crate::hosts::LocalHost;
-use crate::protocol::Definition;
+use crate::protocol::{Definition, Strictness};
 use crate::records::Records;
 
 /// Time without events after which the watcher checks the nodes that the events were about, and whether it should exit.
@@ -196,7 +196,8 @@ impl Watcher {
         }
 
         let mut agent = Agent::new(self.client.clone(), Some(directory), Some(self.parse_run));
-        agent.define(self.definition.clone(), &never())?;
+        // A command may fail just because it has run before. A node that stayed unfinished would not be restored again.
+        agent.define(Definition { strictness: Strictness::NoNodes, ..self.definition.clone() }, &never())?;
         let state = agent.discover(Some(&lab.name), first).await?;
 
         // A node that fails or hangs must not keep the other nodes from being restored.

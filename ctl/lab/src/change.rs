@@ -42,11 +42,13 @@ impl Change {
         let change = match (node.kind, there) {
             (Kind::Bridge, _) => Change::Keep,
             (Kind::Linux | Kind::Vm, None) => Change::Create("it does not exist".into()),
-            // A node whose exit other nodes wait for has done its work.
+            // A node whose exit other nodes wait for has done its work, unless it has failed.
             (Kind::Linux | Kind::Vm, Some(there))
                 if node.startup.exit_round.is_some()
                     && !is_starting
                     && !there.is_running
+                    && there.exit_code == 0
+                    && there.outdated.is_none()
                     && there.settings == lab.setting_digests(node) =>
             {
                 return Change::Keep;
@@ -85,11 +87,13 @@ impl Change {
         Change::Create(if !there.is_running {
             "it is not running".into()
         } else if !(there.is_ready || is_unlinked) {
-            "its start was interrupted".into()
+            "its start was interrupted or has failed".into()
         } else if there.settings.is_empty() && !is_as_created {
             "its settings or links changed".into()
         } else if !there.settings.is_empty() && there.settings != settings {
             format!("{} changed", changed_keys(&there.settings, &settings))
+        } else if let Some(reason) = &there.outdated {
+            reason.clone()
         } else if there.is_restarted {
             let mut networks = found.networks.keys().chain(&new);
             if old.is_empty()

@@ -15,6 +15,10 @@ pub const KIND: &str = vswitch_proto::command::LAB_KIND_LABEL;
 /// inherits all labels, but its name differs from this label, so it is not mistaken for the node.
 pub const CONTAINER: &str = "lab.container";
 
+/// Label that holds the API socket of the `vswitchd` for which a Docker or Podman node was created. Several daemons can share an
+/// engine. Nodes that were created by version 1.0.0-rc.1 or earlier do not have it.
+pub const SOCKET: &str = "lab.socket";
+
 /// Label that holds the absolute path of the topology file. If other hosts can see the label, the path is prefixed with `HOST:`.
 pub const FILE: &str = "lab.file";
 
@@ -30,6 +34,9 @@ pub const NETWORK: &str = "lab.network";
 
 /// Label that marks a management network, which is shared by all labs that use it.
 pub const MANAGEMENT: &str = "lab.management";
+
+/// Label that holds the name of the lab for which an engine's management network was created, if the network is not shared.
+pub const OWN_MANAGEMENT: &str = "lab.own-management";
 
 /// Label that holds a comma-separated list of the container engines that the lab uses.
 pub const RUNTIMES: &str = "lab.runtimes";

@@ -27,6 +27,7 @@ pub mod links;
 pub mod names;
 pub mod netem;
 pub mod node;
+pub mod own_network;
 pub mod plan;
 pub mod run_args;
 pub mod seed;

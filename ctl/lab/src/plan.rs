@@ -50,6 +50,12 @@ pub struct FoundNode {
     /// Whether the container has restarted since its `exec` commands ran. A Docker or Podman container then has no links.
     #[serde(default)]
     pub is_restarted: bool,
+    /// Exit code of the node's command, if it has exited.
+    #[serde(default)]
+    pub exit_code: i32,
+    /// The reason to recreate the container even if the topology file has not changed, such as a newer image.
+    #[serde(default)]
+    pub outdated: Option<String>,
     /// [Digest](Lab::digest) of the settings and links that the node was created with.
     pub digest: String,
     /// [Digests](Lab::setting_digests) of the node's settings. Empty if the node does not have that label.

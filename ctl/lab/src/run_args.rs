@@ -9,6 +9,8 @@ use crate::plan::STARTING_SUFFIX;
 use crate::topology::{Lab, Management};
 use crate::vm::management_mac;
 
+/// containerlab's default management network.
+pub const SHARED_NETWORK: &str = "clab";
 /// containerlab's default IPv4 management subnet. Many topology files assign addresses from it.
 pub const IPV4: &str = "172.20.20.0/24";
 /// containerlab's default IPv6 management subnet.
@@ -35,7 +37,8 @@ pub fn labels(lab: &Lab, node: &Node, file: &str) -> BTreeMap<String, String> {
         Some((key, rest)) => (key.to_owned(), format!("{rest}={value}")),
         None => (key.clone(), value.clone()),
     });
-    let is_reserved = |key: &str| [labels::CONTAINER, labels::RUNTIMES, labels::NAMES].contains(&key);
+    let is_reserved =
+        |key: &str| [labels::CONTAINER, labels::RUNTIMES, labels::NAMES, labels::SOCKET].contains(&key);
     given.filter(|(key, _)| !is_reserved(key)).chain(own).collect()
 }
 

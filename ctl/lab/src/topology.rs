@@ -14,7 +14,8 @@ use crate::levels::{Level, Text, hyphenated, unknown};
 use crate::limits::{NAME_BYTES_MAX, NODES_MAX, SETTINGS_BYTES_MAX, SETTINGS_WORDS_MAX};
 use crate::links::{End, Endpoint, Link, Network, link, networks};
 use crate::node::{HOST, Kind, NetworkMode, Node, Places, address, boolean};
-use crate::run_args::{IPV4, IPV6};
+use crate::own_network::Sharing;
+use crate::run_args::{IPV4, IPV6, SHARED_NETWORK};
 use crate::yaml::{Entry, Yaml, parse};
 use crate::{Place, Problem, bridges, startup, variables, vm};
 
@@ -52,6 +53,9 @@ pub struct Management {
     /// Name of the Linux bridge that Docker creates for the network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bridge: Option<InterfaceName>,
+    /// Only the host that has read the file knows this.
+    #[serde(skip)]
+    pub sharing: Sharing,
 }
 
 impl Lab {
@@ -85,10 +89,15 @@ impl Lab {
                 .map_or(field.as_str(), |(_, key)| key);
             let json = value.to_string();
             let is_empty = matches!(json.as_str(), "null" | "\"\"" | "[]" | "{}");
-            (!is_empty).then(|| format!("{}:{:.8}", key.replace('_', "-"), digest(json.as_bytes())))
+            (!is_empty).then(|| setting_digest(key, &json))
         };
         settings.iter().filter_map(entry).collect::<Vec<_>>().join(",")
     }
+}
+
+/// Returns one entry of [`Lab::setting_digests`].
+pub(crate) fn setting_digest(key: &str, json: &str) -> String {
+    format!("{}:{:.8}", key.replace('_', "-"), digest(json.as_bytes()))
 }
 
 /// The fields of a [`Node`] whose keys in a topology file have other names.
@@ -141,8 +150,13 @@ pub fn read(text: &str, environment: &Environment<'_>) -> Result<(Lab, Vec<Probl
         warnings.push(Problem::of_file(message));
     }
 
-    let file = File::read(parse(&expanded.text)?, &mut warnings)?;
+    let mut file = File::read(parse(&expanded.text)?, &mut warnings)?;
     let Text { place, text: name } = &file.name;
+    let is_renamed = environment.name.is_some_and(|given| given.as_str() != name);
+    if is_renamed && file.management.sharing == Sharing::IfNamesDiffer {
+        file.management.sharing = Sharing::Avoided;
+    }
+
     let bad = |_| Problem::at(*place, "a lab name may only contain letters, digits, '_', '.' and '-'");
     let name: Name = environment.name.cloned().map_or_else(|| name.parse().map_err(bad), Ok)?;
 
@@ -300,8 +314,9 @@ impl Management {
         Ok(Management {
             gateways,
             ranges,
+            sharing: if network.is_some() { Sharing::Named } else { Sharing::IfNamesDiffer },
             bridge: address(given("bridge"), "interface name")?,
-            network: network.unwrap_or_else(|| "clab".parse().expect("it is a name")),
+            network: network.unwrap_or_else(|| SHARED_NETWORK.parse().expect("it is a name")),
             ipv4: address(given("ipv4-subnet"), "IPv4 subnet, such as 172.20.20.0/24")?,
             ipv6: address(given("ipv6-subnet"), "IPv6 subnet, such as 3fff:172:20:20::/64")?,
             has_default_subnets,

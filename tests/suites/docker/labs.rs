@@ -59,7 +59,7 @@ fn write_lab_with_images(docker: &Docker) {
     fs::write(docker.path(FILE), IMAGES).expect("the engine has the directory");
     fs::write(
         docker.path(FILE).with_file_name("vars.env"),
-        "WORD=overridden\nSECRET='a b'\nKEY=\"c\nd\"\nDOCKER_HOST='e\nf'\n",
+        "WORD=overridden\nSECRET='a b'\nKEY=\"c\nd\"\nDOCKER_HOST=e\n",
     )
     .expect("it is beside the file");
 }
@@ -112,7 +112,7 @@ pub(super) fn a_lab_with_images(docker: &Docker) {
 
     links_change_and_return_in_place(docker);
     a_deleted_interface_is_repaired(docker);
-    a_name_that_another_lab_has_is_warned_about(docker);
+    a_name_that_another_lab_has_stays_in_its_lab(docker);
 
     docker.ok(&["lab", "down", FILE]);
     docker.does(&["rm", "saved"]);
@@ -275,17 +275,17 @@ fn a_deleted_interface_is_repaired(docker: &Docker) {
     docker.wait_for_ping("clab-images-r1", "192.0.2.2");
 }
 
-fn a_name_that_another_lab_has_is_warned_about(docker: &Docker) {
+fn a_name_that_another_lab_has_stays_in_its_lab(docker: &Docker) {
     const TWIN: &str = "/tmp/twin.clab.yml";
-    let up = |management: &str| {
-        let node = "{image: 'busybox:latest', image-pull-policy: Never, privileged: false, cmd: sleep 9999}";
-        let text = format!("name: twin\nmgmt: {management}\ntopology: {{nodes: {{r1: {node}}}}}\n");
-        fs::write(docker.path(TWIN), text).expect("the directory is there");
-        let output = docker.ctl(&["lab", "up", TWIN]);
-        assert_eq!(output.code, 0, "{output:?}");
-        output.stderr
-    };
-    assert_says(&up("{}"), &["lab images also has the name r1", "mgmt: {network: NAME, ipv4-subnet: auto}"]);
-    assert_eq!(up("{network: twin, ipv4-subnet: auto}"), "vswitchctl: recreating node r1: mgmt changed\n");
+    let node = "{image: 'busybox:latest', image-pull-policy: Never, privileged: false, cmd: sleep 9999}";
+    let text = format!("name: twin\ntopology: {{nodes: {{r1: {node}}}}}\n");
+    fs::write(docker.path(TWIN), text).expect("the directory is there");
+    let own = docker.ok(&["lab", "up", "--format={{.ipv4_address}}", TWIN]);
+
+    for (container, address) in [("clab-twin-r1", own.trim_end()), ("clab-images-r1", "172.20.20.77")] {
+        let answer = docker.within(container, &["nslookup", "-type=a", "r1."]);
+        let found: Vec<&str> = answer.lines().filter_map(|line| line.strip_prefix("Address: ")).collect();
+        assert_eq!(found, [address], "{answer}");
+    }
     docker.ok(&["lab", "down", TWIN]);
 }

@@ -126,7 +126,7 @@ pub struct LabUpArgs {
     /// Name of the lab, instead of the name in the file; this lets one file run several times at once
     #[arg(long, value_name = "LAB")]
     pub name: Option<Name>,
-    /// Reject a topology file that has unknown or ignored keys
+    /// Reject a topology file that has unknown or ignored keys, and fail if an exec command fails in any kind of node
     #[arg(long)]
     pub strict: bool,
     /// Remove the lab first if it exists, so that every node is recreated. This deletes the disks of its virtual machines
