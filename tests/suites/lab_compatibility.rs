@@ -20,10 +20,10 @@ fn write(host: &Host, nodes: &str, links: &str) {
 fn files_are_checked_without_a_daemon() {
     let host = Host::new();
     let check = |args: &[&str]| host.run(&[&["vswitchctl", "lab", "check"], args].concat());
-    write(&host, "a: {imgae: y}", "");
+    write(&host, "a: {licence: y}", "");
     let warned = check(&[FILE]);
     assert_eq!((warned.code, warned.stdout.as_str()), (0, "/tmp/x.clab.yml: lab x is valid\n"));
-    assert_says(&warned.stderr, &["warning: /tmp/x.clab.yml: line 3", "did you mean image?"]);
+    assert_says(&warned.stderr, &["warning: /tmp/x.clab.yml: line 3", "did you mean license?"]);
     assert_eq!(check(&["--strict", "-t", FILE]).code, 2);
 
     host.sh("cp /tmp/x.clab.yml /tmp/good.yml");
@@ -62,8 +62,7 @@ fn nodes_get_their_first_link_and_lose_their_last_one_live() {
 fn a_node_is_recreated_if_a_live_change_is_killed_before_its_commands_ran() {
     let lab = Lab::new();
     // The command names eth1, so it runs again for that interface, and then blocks for as long as the file exists.
-    let command =
-        "touch /run/go/reached; while [ -e /run/go/block ]; do sleep 0.1; done; ip link set eth1 alias done";
+    let command = "touch /run/go/reached; while [ -e /run/go/block ]; do sleep 0.1; done; ip link set eth1 alias done || true";
     let nodes = format!("a: {{binds: ['go:/run/go'], exec: [\"sh -c '{command}'\"]}}, b: {{}}");
     lab.sh("mkdir /tmp/go");
     write(&lab, &nodes, "");

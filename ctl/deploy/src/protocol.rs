@@ -1,8 +1,10 @@
 //! The messages between the coordinator of a lab and the agents on its hosts. Between hosts, each is [a line of JSON](crate::json_lines).
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
-use vswitch_lab::Lab;
 use vswitch_lab::plan::{Found, Step};
+use vswitch_lab::{Lab, Node};
 use vswitch_proto::api::Info;
 use vswitch_proto::id::Name;
 use vswitch_proto::wire::vxlan::overhead_bytes;
@@ -12,6 +14,7 @@ use crate::discovery::NodeStatus;
 use crate::disk_owner::{DiskStatus, Owner};
 use crate::engine::Runtime;
 use crate::remote_nodes::RemoteNodes;
+use crate::shared_names::SharedName;
 use crate::transfer::Entry;
 
 /// Version of the protocol between the hosts of a lab. Hosts with different versions refuse to work together.
@@ -81,6 +84,29 @@ pub struct Definition {
     pub names: String,
     /// Whether the existing lab is removed first, together with its impairments.
     pub reconfigure: bool,
+    #[serde(default)]
+    pub strictness: Strictness,
+}
+
+/// The nodes in which a failed command is an error. In the others, it only causes a warning.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub enum Strictness {
+    #[default]
+    NoNodes,
+    /// The lab's containers without an image. Files that were written for containerlab have none, and often have commands that
+    /// fail harmlessly.
+    BuiltinNodes,
+    AllNodes,
+}
+
+impl Strictness {
+    pub fn applies_to(self, node: &Node) -> bool {
+        match self {
+            Strictness::NoNodes => false,
+            Strictness::BuiltinNodes => node.kind.is_own() && node.image.is_none(),
+            Strictness::AllNodes => true,
+        }
+    }
 }
 
 impl Definition {
@@ -151,6 +177,15 @@ pub struct HostState {
     pub has_disks: bool,
     /// The list of those disks, or `None` if the command did not ask.
     pub disks: Option<Vec<DiskStatus>>,
+    /// The nodes in which a command of this `lab up` has failed.
+    #[serde(default)]
+    pub failed_nodes: BTreeSet<String>,
+    /// The socket of another `vswitchd` that has a lab with this name in one of the host's container engines.
+    #[serde(default)]
+    pub other_daemon: Option<String>,
+    /// A name of the defined lab that also leads to a node of another lab.
+    #[serde(default)]
+    pub shared_name: Option<SharedName>,
 }
 
 impl HostState {

@@ -14,7 +14,8 @@ use crate::levels::{Level, Text, hyphenated, unknown};
 use crate::limits::{NAME_BYTES_MAX, NODES_MAX, SETTINGS_BYTES_MAX, SETTINGS_WORDS_MAX};
 use crate::links::{End, Endpoint, Link, Network, link, networks};
 use crate::node::{HOST, Kind, NetworkMode, Node, Places, address, boolean};
-use crate::run_args::{IPV4, IPV6};
+use crate::own_network::Sharing;
+use crate::run_args::{IPV4, IPV6, SHARED_NETWORK};
 use crate::yaml::{Entry, Yaml, parse};
 use crate::{Place, Problem, bridges, startup, variables, vm};
 
@@ -52,6 +53,9 @@ pub struct Management {
     /// Name of the Linux bridge that Docker creates for the network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bridge: Option<InterfaceName>,
+    /// Only the host that has read the file knows this.
+    #[serde(skip)]
+    pub sharing: Sharing,
 }
 
 impl Lab {
@@ -85,10 +89,15 @@ impl Lab {
                 .map_or(field.as_str(), |(_, key)| key);
             let json = value.to_string();
             let is_empty = matches!(json.as_str(), "null" | "\"\"" | "[]" | "{}");
-            (!is_empty).then(|| format!("{}:{:.8}", key.replace('_', "-"), digest(json.as_bytes())))
+            (!is_empty).then(|| setting_digest(key, &json))
         };
         settings.iter().filter_map(entry).collect::<Vec<_>>().join(",")
     }
+}
+
+/// Returns one entry of [`Lab::setting_digests`].
+pub(crate) fn setting_digest(key: &str, json: &str) -> String {
+    format!("{}:{:.8}", key.replace('_', "-"), digest(json.as_bytes()))
 }
 
 /// The fields of a [`Node`] whose keys in a topology file have other names.
@@ -136,8 +145,13 @@ pub fn read(text: &str, environment: &Environment<'_>) -> Result<(Lab, Vec<Probl
         warnings.push(Problem::of_file(message));
     }
 
-    let file = File::read(parse(&expanded.text)?, &mut warnings)?;
+    let mut file = File::read(parse(&expanded.text)?, &mut warnings)?;
     let Text { place, text: name } = &file.name;
+    let is_renamed = environment.name.is_some_and(|given| given.as_str() != name);
+    if is_renamed && file.management.sharing == Sharing::IfNamesDiffer {
+        file.management.sharing = Sharing::Avoided;
+    }
+
     let bad = |_| Problem::at(*place, "a lab name may only contain letters, digits, '_', '.' and '-'");
     let name: Name = environment.name.cloned().map_or_else(|| name.parse().map_err(bad), Ok)?;
 
@@ -197,6 +211,7 @@ struct File {
 }
 
 const KEYS: &[&str] = &["name", "prefix", "encrypted", "mgmt", "topology", "settings", "debug"];
+const IGNORED_KEYS: &[&str] = &["settings", "debug"];
 
 impl File {
     fn read(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<File, Problem> {
@@ -216,10 +231,10 @@ impl File {
                 }
                 "mgmt" => management = Management::read(value.into_map("mgmt")?, warnings)?,
                 "topology" => topology = Some(Topology::read(value, warnings)?),
-                "settings" | "debug" => {
+                key if IGNORED_KEYS.contains(&key) => {
                     warnings.push(Problem::at(place, format!("{key} has no effect in vswitch")));
                 }
-                _ => warnings.push(unknown(place, &key, "the file", KEYS.iter().copied())),
+                _ => warnings.push(unknown(place, &key, "the file", KEYS.iter().copied(), IGNORED_KEYS)),
             }
         }
 
@@ -259,7 +274,7 @@ impl Management {
             } else if MANAGEMENT_ELSEWHERE.contains(&key.as_str()) {
                 warnings.push(Problem::at(place, format!("{key} of mgmt has no effect in vswitch")));
             } else {
-                warnings.push(unknown(place, &key, "mgmt", MANAGEMENT_KEYS.iter().copied()));
+                warnings.push(unknown(place, &key, "mgmt", MANAGEMENT_KEYS.iter().copied(), &[]));
             }
         }
 
@@ -294,8 +309,9 @@ impl Management {
         Ok(Management {
             gateways,
             ranges,
+            sharing: if network.is_some() { Sharing::Named } else { Sharing::IfNamesDiffer },
             bridge: address(given("bridge"), "interface name")?,
-            network: network.unwrap_or_else(|| "clab".parse().expect("it is a name")),
+            network: network.unwrap_or_else(|| SHARED_NETWORK.parse().expect("it is a name")),
             ipv4: address(given("ipv4-subnet"), "IPv4 subnet, such as 172.20.20.0/24")?,
             ipv6: address(given("ipv6-subnet"), "IPv6 subnet, such as 3fff:172:20:20::/64")?,
             has_default_subnets,
@@ -330,7 +346,7 @@ impl Topology {
                 "groups" => groups = levels(value, "group", warnings)?,
                 "nodes" => nodes = levels(value, "node", warnings)?,
                 "links" => links = value.into_list("links")?,
-                _ => warnings.push(unknown(place, &key, "topology", TOPOLOGY_KEYS.iter().copied())),
+                _ => warnings.push(unknown(place, &key, "topology", TOPOLOGY_KEYS.iter().copied(), &[])),
             }
         }
 
