@@ -8,8 +8,8 @@ use vswitch_datapath::link::{Emulation, FrameMemory, ImpairmentQueue};
 use vswitch_proto::api::Impaired;
 use vswitch_proto::command::Impairment;
 
-use crate::Host;
 use crate::wait::{eventually, wait_until};
+use crate::{Host, Lab};
 
 mod mesh;
 
@@ -24,6 +24,18 @@ pub fn lost(seed: u64, frames: u32) -> BTreeSet<u32> {
     (0..frames).filter(|_| queue.take(&[0; 60], now, &mut memory).is_err()).collect()
 }
 
+/// Returns the shortest round trip in the output of BusyBox's ping, in milliseconds.
+fn least_ms(output: &str) -> f64 {
+    let times = output.split("min/avg/max = ").nth(1).unwrap_or_default();
+    let least = times.split('/').next().and_then(|least| least.parse().ok());
+    least.unwrap_or_else(|| panic!("no ping was answered: {output}"))
+}
+
+/// Returns the shorter of two round trips from a container to an address, in milliseconds.
+pub fn round_trip_ms(lab: &Lab, container: &str, address: &str) -> f64 {
+    least_ms(&lab.exec_ok(container, &["busybox", "ping", "-c", "2", "-i", "0.05", "-W", "30", address]))
+}
+
 /// Impairs a link such as `c1:eth0`, checks the effect on pings, and removes the impairment. No other link on the machine may be
 /// impaired. `ping` must run busybox ping in the container with the given options and return its output.
 ///
@@ -36,9 +48,7 @@ pub fn assert_impairs(host: &Host, link: &str, ping: &dyn Fn(&[&str]) -> String)
     // The container engine may not have reported the container's name yet.
     host.ok_again(&["impair", "set", link, "--delay=40ms"]);
     let output = ping(&["-c", "3", "-i", "0.1", "-W", "30"]);
-    let times = output.split("min/avg/max = ").nth(1).unwrap_or_default();
-    let least_ms: Option<f64> = times.split('/').next().and_then(|least| least.parse().ok());
-    assert!(least_ms.is_some_and(|least| least >= 40.0), "{link}: {output}");
+    assert!(least_ms(&output) >= 40.0, "{link}: {output}");
     for seed in [42, 43] {
         host.ok(&["impair", "set", link, "--loss=20%", &format!("--seed={seed}")]);
         ping(&["-c", &PINGS.to_string(), "-i", "0.01"]);

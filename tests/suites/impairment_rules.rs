@@ -187,15 +187,16 @@ fn a_topology_file_has_rules_and_keeps_those_of_the_user() {
 
     lab.ok(&words("impair set a:eth0 --to b --delay 3ms"));
     lab.ok(&words("impair set a:eth1 --to 192.0.2.1 --delay 4ms"));
-    let own = "eth0 [clab-x-b] delay 3ms\neth1 [192.0.2.1] delay 4ms\n";
-    assert_eq!(up("{to: 10.0.0.3, delay: 5ms}"), format!("{own}eth1 [10.0.0.3] delay 5ms\n"));
+    let with_own =
+        |of_file: &str| format!("eth0 [clab-x-b] delay 3ms\n{of_file}eth1 [192.0.2.1] delay 4ms\n");
+    assert_eq!(up("{to: 10.0.0.3, delay: 5ms}"), with_own("eth1 [10.0.0.3] delay 5ms\n"));
     lab.ok(&words("impair set a:eth1 --to 10.0.0.3 --loss 100% --seed 1"));
     assert_eq!(
         up("{to: 10.0.0.3, delay: 6ms}"),
-        format!("{own}eth1 [10.0.0.3] delay 6ms\neth1 [10.0.0.3] loss 100%, seed 1\n")
+        with_own("eth1 [10.0.0.3] delay 6ms\n") + "eth1 [10.0.0.3] loss 100%, seed 1\n"
     );
     lab.ok(&words("impair rm a:eth1 --to 10.0.0.3"));
-    assert_eq!(up(""), own);
+    assert_eq!(up(""), with_own(""));
     assert_says(
         &up("{seed: 7, rules: [{to: 10.0.0.3, loss: 1}]}"),
         &[&format!("seed {}", independent_seed(7, 2))],

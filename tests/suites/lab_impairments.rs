@@ -4,6 +4,8 @@ use std::fs;
 
 use vswitch_tests::Lab;
 use vswitch_tests::ctl::{assert_says, remedy};
+use vswitch_tests::impairment::round_trip_ms;
+use vswitch_tests::lab::DATA_DIR;
 use vswitch_tests::process::{Output, Process};
 use vswitch_tests::wait::wait_until;
 
@@ -126,26 +128,169 @@ fn lab_up_names_the_impairments_that_it_cannot_keep() {
     up(&lab, TOPOLOGY);
     assert!(!listed(&lab).contains(":eth1"));
 
-    // The file's `netem` replaces the user's delay, and a new lab has only the file's.
+    // An edit of the file's `netem` replaces the user's delay, and a new lab has only the file's.
     run(&lab, "impair set a:eth2 --delay 8ms");
     run(&lab, "kill a");
     assert_says(
-        &up(&lab, TOPOLOGY),
+        &up(&lab, &TOPOLOGY.replace("delay: 1ms", "delay: 2ms")),
         &[
-            "cannot keep the impairment of a:eth2 (delay 8ms): the file has its own netem",
+            "cannot keep the impairment of a:eth2 (delay 8ms): its netem in the file was edited",
             "keeping the impairment of a:eth2 (link down)",
         ],
     );
-    assert_says(&listed(&lab), &["clab-x-a:eth2 false [] link down, delay 1ms\n"]);
+    assert_says(&listed(&lab), &["clab-x-a:eth2 false [] link down, delay 2ms\n"]);
+    fs::write(lab.path(FILE), TOPOLOGY).unwrap();
     lab.ok(&["lab", "up", "--reconfigure", FILE]);
     assert_eq!(listed(&lab), "clab-x-a:eth2 false [] delay 1ms\nclab-x-a:eth2 false [10.0.0.3] delay 5ms\n");
+}
 
-    // Nothing is kept for a lab that has no nodes left.
-    run(&lab, "impair set a:eth0 --to b --loss 100%");
-    let failed = try_up(&lab, "name: x\ntopology: {nodes: {a: {cmd: 'false'}}}");
-    assert_says(&failed.stderr, &["cannot keep the impairment of a:eth0 to clab-x-b (loss 100%"]);
-    up(&lab, TOPOLOGY);
-    assert!(!listed(&lab).contains("100%"));
+/// A link with a delay, a schedule and a rule.
+const DELAYED: &str = "
+name: x
+topology:
+  nodes:
+    a: {exec: [ip addr add 192.0.2.1/24 dev eth1]}
+    b: {exec: [ip addr add 192.0.2.2/24 dev eth1, ip addr add 192.0.2.3/24 dev eth1]}
+  links:
+    - endpoints: ['a:eth1', 'b:eth1']
+      mtu: 1500
+      netem: [{delay: 20ms, schedule: rates.txt, rules: [{to: 192.0.2.3, delay: 30ms}]}, {delay: 20ms}]
+";
+
+fn delayed_lab() -> Lab {
+    let lab = Lab::new();
+    fs::write(lab.path("/tmp/rates.txt"), "0s rate 10mbit\n").unwrap();
+    up(&lab, DELAYED);
+    lab
+}
+
+/// Returns the source, the destinations, the delay and the loss of each setting of `a`.
+fn layers(lab: &Lab) -> Vec<String> {
+    let rows =
+        lab.ok(&["impair", "ls", "--format={{.container}} {{.source}} {{.to}} {{.delay_us}} {{.loss_ppm}}"]);
+    rows.lines().filter_map(|row| row.strip_prefix("clab-x-a ")).map(String::from).collect()
+}
+
+const OF_FILE: [&str; 2] = ["file [] 20000 0", "file [192.0.2.3] 30000 0"];
+
+fn assert_has_delays_of_file(lab: &Lab) {
+    assert_eq!(layers(lab), OF_FILE);
+    for (address, least_ms) in [("192.0.2.2", 40.0), ("192.0.2.3", 50.0)] {
+        lab.wait_until_reaches("clab-x-a", address);
+        assert!(round_trip_ms(lab, "clab-x-a", address) >= least_ms);
+    }
+}
+
+#[test]
+fn healing_a_link_restores_the_settings_of_its_file() {
+    let mut lab = delayed_lab();
+    assert_has_delays_of_file(&lab);
+    assert_eq!(run(&lab, "impair ls -q"), "");
+    run(&lab, "impair rm");
+
+    // The cut outlasts `lab up` and the daemon, and the file's rule is no way around it.
+    run(&lab, "impair set a:eth1 --loss 100%");
+    assert_eq!(up(&lab, DELAYED), "");
+    lab.kill9();
+    lab.start();
+    assert_eq!(layers(&lab), ["user [] 0 1000000", OF_FILE[1]]);
+    assert_eq!(run(&lab, "impair ls -q"), "clab-x-a:eth1\n");
+    lab.assert_cannot_reach("clab-x-a", "192.0.2.3");
+
+    // An upload removes the old files that nothing uses.
+    lab.sh(&format!("touch -d yesterday {DATA_DIR}/impairments/*; echo 1 >/tmp/other.trace"));
+    run(&lab, "impair set b:eth0 --trace /tmp/other.trace");
+    assert_eq!(lab.http("DELETE", "/v1/containers/clab-x-a/interfaces/eth1/impairment", "").status, 204);
+    assert_has_delays_of_file(&lab);
+
+    // The file's settings can only be turned off, which lasts until they are asked for again.
+    for arguments in ["a:eth1", "a:eth1 --to 192.0.2.3"] {
+        let refusal = lab.fails(&format!("impair rm {arguments}").split(' ').collect::<Vec<_>>(), 3);
+        assert_eq!(remedy(&refusal), format!("vswitchctl impair set clab-x-{arguments} --delay 0ms"));
+        run(&lab, &format!("impair set {arguments} --delay 0ms"));
+    }
+    let off = ["user [] 0 0", "user [192.0.2.3] 0 0"];
+    assert_eq!((up(&lab, DELAYED).as_str(), layers(&lab)), ("", off.map(String::from).into()));
+    run(&lab, "kill a");
+    up(&lab, DELAYED);
+    assert_eq!(layers(&lab), off);
+
+    run(&lab, "impair rm a --to 192.0.2.3");
+    assert_eq!(layers(&lab), [off[0], OF_FILE[1]]);
+    run(&lab, "impair rm a:eth1");
+    assert_has_delays_of_file(&lab);
+}
+
+#[test]
+fn only_an_edit_of_the_netem_replaces_the_users_settings_and_never_a_partition() {
+    let lab = delayed_lab();
+    run(&lab, "impair set a:eth1 --delay 1ms");
+    run(&lab, "impair set a:eth1 --to 192.0.2.3 --delay 2ms");
+    let of_user = ["user [] 1000 0", "user [192.0.2.3] 2000 0"];
+    for text in [DELAYED, &DELAYED.replace("a: {", "a: {env: {A: b}, "), &DELAYED.replace("1500", "1400")] {
+        assert!(!up(&lab, text).contains("cannot keep"));
+        assert_eq!(layers(&lab), of_user);
+    }
+    up(&lab, DELAYED);
+
+    let edited = DELAYED.replace("30ms", "31ms");
+    assert_says(&up(&lab, &edited), &["a:eth1 to 192.0.2.3 (delay 2ms): its netem in the file was edited"]);
+    assert_eq!(layers(&lab), [of_user[0], "file [192.0.2.3] 31000 0"]);
+    assert_says(&up(&lab, &edited.replace("20ms", "21ms")), &["a:eth1 (delay 1ms): its netem"]);
+    assert_eq!(layers(&lab), ["file [] 21000 0", "file [192.0.2.3] 31000 0"]);
+
+    // Healing brings back what the file says now, which may be nothing.
+    run(&lab, "impair set a:eth1 --loss 100%");
+    assert_eq!(up(&lab, DELAYED), "");
+    assert_eq!(layers(&lab), ["user [] 0 1000000", OF_FILE[1]]);
+    run(&lab, "impair rm a:eth1");
+    assert_has_delays_of_file(&lab);
+
+    run(&lab, "impair set a:eth1 --loss 100%");
+    up(&lab, &DELAYED.replace("netem:", "# "));
+    assert_eq!(layers(&lab), ["user [] 0 1000000"]);
+    run(&lab, "impair rm a:eth1");
+    assert_eq!(listed(&lab), "");
+}
+
+#[test]
+fn a_partition_outlasts_an_edit_that_removes_every_node() {
+    let lab = delayed_lab();
+    let partition_and_fail = || {
+        run(&lab, "impair set a --to b --both-ways --loss 100%");
+        let before = listed(&lab);
+        for _ in 0..2 {
+            let failed = try_up(&lab, &DELAYED.replace("topology:", "topology:\n  defaults: {cmd: 'false'}"));
+            assert_ne!(failed.code, 0);
+            assert_says(
+                &failed.stderr,
+                &["the next lab up restores the impairment of a:eth0 to clab-x-b (loss"],
+            );
+            assert!(lab.names().is_empty());
+        }
+        before
+    };
+
+    let before = partition_and_fail();
+    up(&lab, DELAYED);
+    assert_eq!(listed(&lab).matches("loss 100%").count(), before.matches("loss 100%").count());
+    lab.assert_cannot_reach("clab-x-a", "192.0.2.2");
+
+    partition_and_fail();
+    run(&lab, "impair rm a --to b --both-ways");
+    up(&lab, DELAYED);
+    assert_has_delays_of_file(&lab);
+
+    partition_and_fail();
+    run(&lab, "lab down --name x");
+    assert!(!up(&lab, DELAYED).contains("impairment"));
+    assert_eq!(layers(&lab), OF_FILE);
+
+    partition_and_fail();
+    fs::write(lab.path("/tmp/other.clab.yml"), DELAYED).unwrap();
+    let other = lab.ctl(&["lab", "up", "/tmp/other.clab.yml"]);
+    assert_says(&other.stderr, &["cannot keep the impairment of a:eth0 to clab-x-b (loss 100%"]);
+    assert_eq!(layers(&lab), OF_FILE);
 }
 
 /// Node `app` exits unless it reaches `db`.

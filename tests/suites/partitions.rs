@@ -108,11 +108,39 @@ fn multicast_and_broadcast_follow_a_partition(ports: &str) {
     lab.ok(&words("impair rm a:eth0"));
     assert_floods(&lab, &[&b, &c, &d], &[]);
 
+    // A schedule begins and ends a partition.
+    for (schedule, is_cut) in [("1ms loss 100%", true), ("0s loss 100%\n1ms loss 0%", false)] {
+        std::fs::write(lab.path("/tmp/schedule"), schedule).unwrap();
+        lab.ok(&words("impair set a --to b --schedule /tmp/schedule"));
+        let (reached, cut_off) = if is_cut { (vec![&c, &d], vec![&b]) } else { (vec![&b, &c, &d], vec![]) };
+        assert_floods(&lab, &reached, &cut_off);
+    }
+
     // The groups can be exempted from a rule for all addresses, but not from a partition by name.
     lab.ok(&words("impair set a --to 0.0.0.0/0,::/0 --loss 100%"));
     lab.ok(&words("impair set a --to 224.0.0.0/4,255.255.255.255,10.5.0.255,ff00::/8 --delay 1us"));
     lab.ok(&words("impair set a --to b --loss 100%"));
     assert_floods(&lab, &[&c, &d], &[&b]);
+}
+
+#[test]
+fn multicast_and_broadcast_skip_only_the_partitioned_container_of_another_host() {
+    let cluster = Cluster::joined(2);
+    let [first, second] = &cluster.labs[..] else { panic!("there are two") };
+    first.ok(&words("network create -d overlay --ipv6 --subnet=10.5.0.0/24 net"));
+    second.ok_again(&words("network inspect net"));
+    first.run_idle("a", &["--net=net"]);
+    for name in ["b", "c"] {
+        second.run_idle(name, &["--net=net"]);
+        first.wait_until_reaches("a", name);
+    }
+    let b = listen(second, "b");
+    let c = listen(second, "c");
+
+    first.ok(&words("impair set a --to b --loss 100%"));
+    assert_floods(first, &[&c], &[&b]);
+    first.ok(&words("impair rm a --to b"));
+    assert_floods(first, &[&b, &c], &[]);
 }
 
 #[test]
@@ -323,31 +351,22 @@ fn a_rule_without_an_interface_covers_every_shared_network() {
         assert_eq!(rules(&lab), "", "{line}");
     }
 
-    wires_are_skipped_with_a_warning(&lab);
+    a_name_covers_the_wire_to_it(&lab);
 }
 
-fn wires_are_skipped_with_a_warning(lab: &Lab) {
+fn a_name_covers_the_wire_to_it(lab: &Lab) {
     for (wire, peer) in [("w1", "b"), ("w2", "far")] {
         lab.ok(&["network", "create", "--wire", wire]);
         lab.ok(&["network", "connect", wire, "a"]);
         lab.ok(&["network", "connect", wire, peer]);
     }
-    assert_says(
-        &lab.fails(&words("impair set a --to far --delay 5ms"), 2),
-        &["`vswitchctl impair set a:eth3 --delay 5ms`"],
-    );
-
-    let warning = warnings(lab, "impair set a --to b --loss 100%");
-    let commands: Vec<&str> = warning.lines().map(remedy).collect();
-    assert_eq!(
-        commands,
-        ["vswitchctl impair set a:eth2 --loss 100%", "vswitchctl impair set a:eth3 --to ADDRESS --loss 100%"]
-    );
-    assert_eq!(rules(lab), "a:front [b] 1000000\na:back [b] 1000000\n");
-    for command in commands {
-        lab.ok(&words(&command.replace("ADDRESS", "192.0.2.2"))[1..]);
-    }
+    assert_eq!(warnings(lab, "impair set a --to far --delay 5ms"), "");
     assert_eq!(warnings(lab, "impair set a --to b --loss 100%"), "");
+    assert_eq!(rules(lab), "a:front [b] 1000000\na:back [b] 1000000\na:w1 [b] 1000000\na:w2 [far] 0\n");
+    assert_says(
+        &lab.fails(&words("impair set a:w1 --to far --loss 100%"), 2),
+        &["addresses of far on this link"],
+    );
 
     // An address means something on every interface.
     lab.ok(&words("impair set b --to 192.0.2.1 --loss 100%"));
@@ -426,7 +445,7 @@ fn both_ways_refuses_containers_on_other_hosts() {
     assert_eq!(rules(first), "");
 }
 
-/// r1 has a link to r2, and all three nodes are on a bridge.
+/// r1 has a link to r2, all three are on a bridge, and `far` is behind r3.
 const ROUTERS: &str = "
 name: x
 topology:
@@ -434,58 +453,108 @@ topology:
     r1: {exec: [ip addr add 192.0.2.1/24 dev eth1, ip addr add 198.51.100.1/24 dev eth2]}
     r2: {exec: [ip addr add 192.0.2.2/24 dev eth1, ip addr add 198.51.100.2/24 dev eth2]}
     r3: {exec: [ip addr add 192.0.2.3/24 dev eth1]}
+    far: {}
     sw: {kind: bridge}
   links:
     - endpoints: ['r1:eth1', 'sw:p1']
     - endpoints: ['r2:eth1', 'sw:p2']
     - endpoints: ['r3:eth1', 'sw:p3']
     - endpoints: ['r1:eth2', 'r2:eth2']
+    - endpoints: ['r3:eth2', 'far:eth1']
 ";
 
 #[test]
-fn the_advice_for_links_and_bridges_also_stops_multicast() {
+fn a_partition_by_name_covers_links_and_bridges_or_is_refused() {
     let lab = Lab::new();
     std::fs::write(lab.path("/tmp/x.clab.yml"), ROUTERS).unwrap();
     lab.ok(&words("lab up /tmp/x.clab.yml"));
-    lab.exec_ok("r2", &words("sysctl net.ipv4.icmp_echo_ignore_broadcasts=0"));
 
-    // Only r2 answers the IPv4 group, but r1 would answer its own IPv6 ping, so that one is judged by r2's address.
-    let r2_answers = |interface: &str, group: &str| {
-        let link_local =
-            lab.mac("clab-x-r2", if interface == "eth1" { "x-sw" } else { "x-r1.eth2" }).to_link_local();
-        let replies = lab.exec("r1", &["busybox", "ping", "-w1", "-I", interface, group]).stdout;
-        replies.contains(".2: seq") || replies.contains(&format!("from {link_local}"))
+    // This address has a MAC address that the bridge must learn, as that of a virtual router has.
+    let script = "sysctl net.ipv4.conf.all.arp_ignore=1; ip link add v link eth1 up type macvlan; \
+                  ip addr add 192.0.2.9/32 dev v";
+    lab.exec_ok("r2", &["sh", "-ec", script]);
+    let link_local = |node: &str, network: &str| lab.mac(&format!("clab-x-{node}"), network).to_link_local();
+    let answers_group = |node: &str, interface: &str, network: &str| {
+        let replies = lab.exec("r1", &["busybox", "ping", "-w1", "-I", interface, "ff02::1"]).stdout;
+        replies.contains(&format!("from {}", link_local(node, network)))
     };
-    let groups = [("eth1", "224.0.0.1"), ("eth1", "ff02::1"), ("eth2", "224.0.0.1"), ("eth2", "ff02::1")];
+    let links = [("eth1", "x-sw"), ("eth2", "x-r1.eth2")];
+    let addresses = ["192.0.2.2", "192.0.2.9", "198.51.100.2"];
+    let wait_until_open = || {
+        addresses.iter().for_each(|address| lab.wait_until_reaches("clab-x-r1", address));
+        for (interface, network) in links {
+            wait_until(
+                "r2 answers the group",
+                || answers_group("r2", interface, network),
+                |answers| *answers,
+            );
+        }
+    };
+    wait_until_open();
 
-    // A rule that merely blocks some address needs no warning, but does not complete the partition.
-    let partition = "impair set r1 --to r2 --loss 100%";
-    let first = warnings(&lab, partition);
-    assert_eq!(warnings(&lab, "impair set r1:eth1 r1:eth2 --to 192.0.2.2,198.51.100.2 --loss 100%"), "");
-    for (interface, group) in groups {
-        wait_until(
-            &format!("{group} crosses {interface}"),
-            || r2_answers(interface, group),
-            |answers| *answers,
-        );
-    }
-    let second = warnings(&lab, partition);
-    assert_eq!(second.matches("multicast still crosses").count(), 2, "{second}");
-
-    lab.ok(&words("impair rm r1:eth1 r1:eth2"));
-    let commands: Vec<&str> = first.lines().map(remedy).collect();
-    assert_eq!(commands, second.lines().map(remedy).collect::<Vec<_>>());
-    for command in commands {
-        lab.ok(&words(&command.replace("ADDRESS", "192.0.2.2"))[1..]);
-    }
-    assert_eq!(warnings(&lab, partition), "");
-    for (interface, group) in groups {
-        assert!(!r2_answers(interface, group), "{group} crosses {interface}");
-    }
-
-    // Neighbor discovery and unicast still reach the other neighbor.
+    assert_eq!(warnings(&lab, "impair set r1 --to r2 --loss 100%"), "");
+    addresses.iter().for_each(|address| lab.assert_cannot_reach("clab-x-r1", address));
+    assert!(!links.iter().any(|(interface, network)| answers_group("r2", interface, network)));
+    wait_until("r3 answers the group", || answers_group("r3", "eth1", "x-sw"), |answers| *answers);
     lab.assert_reaches("clab-x-r1", "192.0.2.3");
-    lab.wait_until_reaches("clab-x-r1", &format!("{}%eth1", lab.mac("clab-x-r3", "x-sw").to_link_local()));
+    assert_eq!(warnings(&lab, "impair ls"), "");
+
+    // On a link, the name is as specific as an address.
+    lab.ok(&words("impair set r1:eth2 --to 198.51.100.0/24 --delay 1us"));
+    lab.assert_cannot_reach("clab-x-r1", "198.51.100.2");
+    assert_says(&warnings(&lab, "impair set r1:eth2 --to 198.51.100.2 --delay 1us"), &["does not apply to"]);
+    lab.wait_until_reaches("clab-x-r1", "198.51.100.2");
+    lab.ok(&words("impair rm r1:eth2"));
+    lab.ok(&words("impair rm r1 --to r2"));
+    wait_until_open();
+
+    for line in ["r1 --to far --loss 100%", "r1 --to r3 --delay 5ms"] {
+        let refusal = lab.fails(&words(&format!("impair set {line}")), 2);
+        assert_says(&refusal, &["impair set clab-x-r1:eth1 --to ADDRESS", "name clab-x-r1:eth0"]);
+        assert_eq!(rules(&lab), "");
+    }
+    lab.ok(&words("impair set r1:eth1 r1:eth2 --to 203.0.113.0/24 --loss 100%"));
+    assert_eq!(warnings(&lab, "impair set r1 --to far --loss 100%"), "");
+}
+
+#[test]
+fn a_partition_by_name_covers_a_link_between_hosts_but_not_a_bridge() {
+    let cluster = Cluster::joined(2);
+    let ssh = Ssh::new(&cluster);
+    let first = &cluster.labs[0];
+    let text = "
+name: x
+topology:
+  nodes:
+    a: {exec: [ip addr add 192.0.2.1/24 dev eth1]}
+    b: {host: host1, exec: [ip addr add 192.0.2.2/24 dev eth1]}
+    c: {host: host1}
+    sw: {kind: bridge}
+  links:
+    - endpoints: ['a:eth1', 'b:eth1']
+    - endpoints: ['a:eth2', 'sw:p1']
+    - endpoints: ['c:eth1', 'sw:p2']
+";
+    let up = |text: &str| {
+        std::fs::write(first.path("/tmp/x.clab.yml"), text).unwrap();
+        ssh.ctl(&words("lab up /tmp/x.clab.yml")).code
+    };
+    assert_eq!(up(text), 0);
+    first.wait_until_reaches("clab-x-a", "192.0.2.2");
+
+    first.ok_again(&words("impair set a --to clab-x-b --loss 100%"));
+    first.assert_cannot_reach("clab-x-a", "192.0.2.2");
+    let refusal = first.fails(&words("impair set a --to clab-x-c --loss 100%"), 2);
+    assert_says(&refusal, &["impair set clab-x-a:eth2 --to ADDRESS,224.0.0.0/4,ff00::/8"]);
+
+    // `lab down` also finds the settings that a failed edit has left on the other host.
+    let second = &cluster.labs[1];
+    second.ok(&words("impair set b:eth1 --loss 100%"));
+    assert_ne!(up(&text.replace("topology:", "topology:\n  defaults: {cmd: 'false'}")), 0);
+    assert!(second.names().is_empty());
+    ssh.ok(&words("lab down --name x"));
+    assert_eq!(up(text), 0);
+    first.wait_until_reaches("clab-x-a", "192.0.2.2");
 }
 
 #[test]

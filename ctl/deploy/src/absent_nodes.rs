@@ -12,7 +12,7 @@ use vswitch_proto::api::{ContainerSummary, ImpairmentTarget, Info};
 use vswitch_proto::id::Name;
 
 use crate::directory::{self, Directory};
-use crate::kept_impairments::KeptImpairments;
+use crate::kept_impairments::{KeptImpairments, Owner};
 use crate::names::{containers, label, name_in_rules};
 
 /// The lab nodes on this host that have kept settings, because their containers or some of their links are absent.
@@ -34,11 +34,20 @@ impl AbsentNodes {
         let Ok(labs) = directory::labs(&info) else { return Ok(AbsentNodes { info, containers, kept }) };
 
         let members: BTreeMap<Name, ContainerSummary> = containers.iter().filter_map(with_lab).collect();
-        for (lab, member) in members {
-            for node in KeptImpairments::new(&labs.join(lab.as_str())).nodes() {
-                let placeholder = placeholder(&member, &node);
+        for lab in directory::names(&labs) {
+            let files = KeptImpairments::new(&labs.join(lab.as_str()));
+            let nodes = files.nodes();
+            let placeholders = match (members.get(&lab), files.owner()) {
+                (Some(member), _) => nodes.iter().map(|node| (node.clone(), beside(member, node))).collect(),
+                (None, Some(owner)) => of_owner(&lab, &owner),
+                (None, None) => Vec::new(),
+            };
+
+            for (node, placeholder) in placeholders {
                 let existing = containers.iter().find(|found| name_in_rules(found) == placeholder.names);
-                kept.insert(existing.unwrap_or(&placeholder).names.clone(), (lab.clone(), node));
+                if nodes.contains(&node) {
+                    kept.insert(existing.unwrap_or(&placeholder).names.clone(), (lab.clone(), node));
+                }
                 if existing.is_none() {
                     containers.push(placeholder);
                 }
@@ -83,14 +92,24 @@ fn with_lab(container: &ContainerSummary) -> Option<(Name, ContainerSummary)> {
 }
 
 /// Describes the container that a node would have in the lab of `member`.
-fn placeholder(member: &ContainerSummary, node: &str) -> ContainerSummary {
+fn beside(member: &ContainerSummary, node: &str) -> ContainerSummary {
     let prefix = name_in_rules(member).strip_suffix(label(member, labels::NODE)).unwrap_or_default();
-    let mut placeholder =
-        ContainerSummary { id: String::new(), names: format!("{prefix}{node}"), ..member.clone() };
-    placeholder.labels.retain(|key, _| [labels::LAB, labels::FILE].contains(&key.as_str()));
+    placeholder(label(member, labels::LAB), label(member, labels::FILE), node, format!("{prefix}{node}"))
+}
+
+/// Describes the container of each node of a lab that has none left.
+fn of_owner(lab: &Name, owner: &Owner) -> Vec<(String, ContainerSummary)> {
+    let describe = |(node, container): (&String, &Name)| {
+        (node.clone(), placeholder(lab.as_str(), &owner.file, node, container.to_string()))
+    };
+    owner.containers.iter().map(describe).collect()
+}
+
+fn placeholder(lab: &str, file: &str, node: &str, names: String) -> ContainerSummary {
+    let mut labels = BTreeMap::from([(labels::LAB.into(), lab.into()), (labels::FILE.into(), file.into())]);
     // The short name `host` must keep leading to the host itself.
     if node != HOST {
-        placeholder.labels.insert(labels::NODE.into(), node.into());
+        labels.insert(labels::NODE.into(), node.into());
     }
-    placeholder
+    ContainerSummary { names, labels, ..ContainerSummary::default() }
 }

@@ -243,9 +243,11 @@ impl Agent {
             directory.records.update(&discovery.statuses)?;
             directory.records.find_lost_links(&mut discovery.statuses);
             directory.kept_impairments().update(&discovery.statuses)?;
-            // A lab whose containers were all removed starts without its kept settings, even if its links to the host are left.
+            // If the user has removed all containers, the lab starts without its kept settings, even if its links to the host are left.
             let has_containers = discovery.statuses.iter().any(|status| status.is_own);
-            if std::mem::take(&mut self.is_starting) && !has_containers {
+            let owner = directory.kept_impairments().owner().map(|owner| owner.file);
+            let is_resumed = owner.as_ref() == self.definition.as_ref().map(|definition| &definition.file);
+            if std::mem::take(&mut self.is_starting) && !has_containers && !is_resumed {
                 directory.kept_impairments().report(None)?;
             }
         }
@@ -265,6 +267,10 @@ impl Agent {
             watcher_problem,
             has_disks: disks.as_ref().is_some_and(|disks| !disks.is_empty()),
             disks,
+            has_kept_impairments: self
+                .directory
+                .as_ref()
+                .is_some_and(|own| !own.kept_impairments().nodes().is_empty()),
         };
 
         self.remover = Some(Arc::new(Remover::of(self.client.clone(), discovery)));
@@ -274,6 +280,11 @@ impl Agent {
     pub async fn run_steps(&self, steps: Vec<Step>, stop: &Stop) -> Result<(), Failure> {
         let out_of_order = || Failure::usage("protocol error: received a request before the lab was opened");
         let remover = self.remover.as_ref().ok_or_else(out_of_order)?;
+        // Only `lab down` runs steps without defining the lab.
+        if self.definition.is_none() {
+            self.locked()?.kept_impairments().clear()?;
+        }
+
         run_steps(steps, stop, |step| {
             let creator = self.creator.clone();
             let remover = Arc::clone(remover);
@@ -305,7 +316,12 @@ impl Agent {
             })?;
             let has_containers =
                 self.remover.iter().flat_map(|remover| remover.statuses()).any(|status| status.is_own);
-            kept.report(has_containers.then_some(&definition.lab))?;
+            if has_containers {
+                kept.remove_owner()?;
+            }
+            let is_resumable =
+                has_containers || kept.owner().is_some_and(|owner| owner.file == definition.file);
+            kept.report(is_resumable.then_some(&definition.lab))?;
         }
 
         if self.creator.is_some() && has_nodes {
@@ -319,7 +335,9 @@ impl Agent {
             let _ = std::fs::remove_file(directory.watcher_log());
             directory.records.update(&[])?;
             directory.records.find_lost_links(&mut []);
-            directory.kept_impairments().clear()?;
+            if directory.kept_impairments().owner().is_none() {
+                directory.kept_impairments().clear()?;
+            }
             directory.remove_files(&self.client).await?;
             if !directory.has_other_hosts() {
                 remote_nodes::store(directory.path(), &RemoteNodes::new())?;

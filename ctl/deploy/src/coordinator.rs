@@ -321,8 +321,11 @@ pub fn found(state: &Hosts<HostState>) -> Hosts<Found> {
 
 /// Returns the other hosts that hold part of a lab.
 fn occupied(state: &Hosts<HostState>) -> BTreeSet<HostName> {
-    let has_some = |HostState { found, has_disks, .. }: &HostState| {
-        *has_disks || !found.nodes.is_empty() || found.networks.keys().any(|name| !found.is_overlay(name))
+    let has_some = |HostState { found, has_disks, has_kept_impairments, .. }: &HostState| {
+        *has_disks
+            || *has_kept_impairments
+            || !found.nodes.is_empty()
+            || found.networks.keys().any(|name| !found.is_overlay(name))
     };
     state.iter().filter(|(_, state)| has_some(state)).filter_map(|(host, _)| host.clone()).collect()
 }

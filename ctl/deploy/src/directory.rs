@@ -68,11 +68,18 @@ pub fn labs(info: &Info) -> Result<PathBuf, Failure> {
     Ok(own.join("vswitch-labs"))
 }
 
+/// Returns the names of the labs that have a state directory.
+pub fn names(labs: &Path) -> impl Iterator<Item = Name> + use<> {
+    let entries = fs::read_dir(labs).into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+}
+
 /// Returns the name of each multi-host lab, together with the remote hosts that are recorded for that lab.
 pub fn hosts_of_all(labs: &Path) -> Vec<(Name, BTreeSet<HostName>)> {
-    let entries = fs::read_dir(labs).into_iter().flatten().flatten();
-    let names = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<Name>().ok());
-    names.map(|name| (name.clone(), hosts_of(labs, &name))).filter(|(_, hosts)| !hosts.is_empty()).collect()
+    names(labs)
+        .map(|name| (name.clone(), hosts_of(labs, &name)))
+        .filter(|(_, hosts)| !hosts.is_empty())
+        .collect()
 }
 
 /// Returns the other hosts on which a lab has, or used to have, nodes.

@@ -58,7 +58,7 @@ pub struct NodeStatus {
     /// The networks whose interface was deleted in the node since it was configured.
     #[serde(skip)]
     pub lost_links: BTreeSet<Name>,
-    /// Impairments of the interfaces, by the name of their network.
+    /// The topology file's impairments of the interfaces, by the name of their network.
     #[serde(skip)]
     pub impairments: BTreeMap<Name, Impairment>,
     #[serde(skip)]
@@ -185,7 +185,10 @@ impl Discovery {
 
         let mut statuses: Vec<NodeStatus> = statuses.into_values().collect();
         statuses.extend(external_nodes(lab.unwrap_or_default(), &ports, &networks, &statuses));
-        add_impairments(&mut statuses, client.fetch(crate::impairments::list()).await?);
+        add_impairments(
+            &mut statuses,
+            client.fetch(crate::impairments::list().query("overridden", "true")).await?,
+        );
         Ok(Discovery { engines, statuses, networks })
     }
 
@@ -259,7 +262,7 @@ fn add_impairments(statuses: &mut [NodeStatus], links: Vec<Impaired>) {
         let Some(status) = statuses.iter_mut().find(is_owner) else { continue };
 
         status.impaired.push(link.clone());
-        if link.inbound || status.id_in_daemon() != Some(&id) {
+        if link.inbound || link.source == Impaired::USER || status.id_in_daemon() != Some(&id) {
             continue;
         }
 

@@ -46,7 +46,9 @@ pub async fn down(client: Client, selector: &Selector, force: bool, cleanup: boo
     let file = file.or_else(|| files.find(|file| file.starts_with('/')).cloned());
     let deletions = claimant.unwrap_or_else(|| Claimant::of_name(&state, &here)).deletions(&state, &here);
 
-    let is_empty = |state: &HostState| state.found.nodes.is_empty() && state.found.networks.is_empty();
+    let is_empty = |state: &HostState| {
+        state.found.nodes.is_empty() && state.found.networks.is_empty() && !state.has_kept_impairments
+    };
     if state.values().all(is_empty) && deletions.is_empty() && coordinator.unreachable.is_empty() {
         set_hosts(&here.labs, &lab, &[].into())?;
         if forgotten.is_empty() && !cleanup {

@@ -4,6 +4,7 @@
 //! and the file is deleted once the new interface has them. If the command fails or is killed in between, the next one finds the file.
 //! Until then, the user can [remove settings](crate::absent_nodes) from it.
 
+use std::collections::BTreeMap;
 use std::fmt::{self, Display};
 use std::fs;
 use std::io::ErrorKind;
@@ -13,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use vswitch_cli::client::Call;
 use vswitch_cli::failure::{Failure, warn};
 use vswitch_cli::private_file;
-use vswitch_lab::netem::is_of_lab;
+use vswitch_lab::netem::is_current;
 use vswitch_lab::{End, Lab};
 use vswitch_proto::api::{Impaired, ImpairmentTarget};
 use vswitch_proto::command::{Destination, Direction, Impairment, ImpairmentRule, list_destinations};
@@ -26,6 +27,19 @@ use crate::impairments;
 /// End of the name of each file, which starts with the node's name.
 const SUFFIX: &str = ".impairments.json";
 
+/// Name of the file that holds the [`Owner`].
+const OWNER: &str = "impairments-of.json";
+
+/// The lab that the settings belong to. It is recorded while `lab up` may remove the lab's last container on this host, and stays if that
+/// has happened.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Owner {
+    /// Value of the `lab.file` label.
+    pub file: String,
+    /// The name of each node's container.
+    pub containers: BTreeMap<String, Name>,
+}
+
 /// One row of `impair ls`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Setting {
@@ -37,24 +51,69 @@ pub struct Setting {
     is_down: bool,
     to: Vec<Destination>,
     impairment: Impairment,
+    /// Whether the user has turned the topology file's impairment off.
+    #[serde(default)]
+    is_off: bool,
 }
 
 impl Setting {
-    pub fn of(row: &Impaired, is_link: bool) -> Setting {
-        Setting {
-            network: row.network.clone(),
-            is_link,
-            interface: row.interface.clone(),
-            is_inbound: row.inbound,
-            is_down: !row.up && !row.inbound && row.to.is_empty(),
-            to: row.to.clone(),
-            impairment: row.impairment,
+    /// Converts a node's rows. `is_link` says whether a network is one of the lab's links.
+    pub fn of_rows(rows: &[&Impaired], is_link: impl Fn(&Name) -> bool) -> Vec<Setting> {
+        let mut settings = Vec::new();
+        for row in rows {
+            let overrides =
+                |other: &&Impaired| other.overridden && other.network == row.network && other.to == row.to;
+            settings.push(Setting {
+                network: row.network.clone(),
+                is_link: is_link(&row.network),
+                interface: row.interface.clone(),
+                is_inbound: row.inbound,
+                is_down: !row.up && !row.inbound && row.to.is_empty() && !row.overridden,
+                to: row.to.clone(),
+                impairment: row.impairment,
+                is_off: row.impairment == Impairment::default() && rows.iter().any(overrides),
+            });
         }
+        settings
+    }
+
+    /// Returns the user's settings. Those that apply instead of the topology file's come with the file's, to show whether it was edited.
+    pub fn all_of_user(settings: &[Setting]) -> Vec<Setting> {
+        let mut kept = Vec::new();
+        for setting in settings {
+            if settings.iter().any(|other| other.is_beside(setting) && !other.is_of_file()) {
+                kept.push(setting.clone());
+            } else {
+                kept.extend(setting.clone().of_user());
+            }
+        }
+        kept
+    }
+
+    fn is_of_file(&self) -> bool {
+        self.impairment.is_of_lab() && !self.is_inbound
+    }
+
+    /// Whether two settings are for the same traffic.
+    fn is_beside(&self, other: &Setting) -> bool {
+        self.network == other.network && self.is_inbound == other.is_inbound && self.to == other.to
+    }
+
+    /// Whether an interface can have only one of two settings.
+    fn is_in_place_of(&self, other: &Setting) -> bool {
+        self.is_beside(other)
+            && self.is_of_file() == other.is_of_file()
+            && (self.to.is_empty() || self.impairment.is_partition() == other.impairment.is_partition())
+    }
+
+    /// Whether the setting has more than a link state.
+    fn has_impairment(&self) -> bool {
+        self.is_off || self.impairment != Impairment::default()
     }
 
     /// Returns the part of the setting that does not come from the topology file, if there is any.
     pub fn of_user(self) -> Option<Setting> {
-        if !is_of_lab(&self.impairment) {
+        if !self.is_of_file() {
             return Some(self);
         }
         self.link_state()
@@ -62,17 +121,38 @@ impl Setting {
 
     /// Returns the setting without its impairment, if the link is down.
     pub fn link_state(self) -> Option<Setting> {
-        self.is_down.then(|| Setting { impairment: Impairment::default(), ..self })
+        self.is_down.then(|| Setting { impairment: Impairment::default(), is_off: false, ..self })
     }
 
-    /// Returns the setting without its link state, if the topology file's `netem` for `end` takes its place.
-    pub fn replaced_by(&self, end: &End) -> Option<Setting> {
-        let is_replaced = if self.to.is_empty() {
-            end.netem.is_some() && self.impairment != Impairment::default()
-        } else {
-            end.rules.iter().any(|rule| rule.to == self.to) && !self.impairment.is_partition()
-        };
-        (is_replaced && !self.is_inbound).then(|| Setting { is_down: false, ..self.clone() })
+    /// Returns the user's impairment without the link state, if an edit of the topology file's `netem` for `end` ends it. `all` are the
+    /// node's settings from before that edit.
+    pub fn replaced_by(&self, end: &End, all: &[Setting]) -> Option<Setting> {
+        if self.is_inbound || self.is_of_file() || !self.has_impairment() || self.impairment.is_partition() {
+            return None;
+        }
+
+        let wanted = end.impairment_to(&self.to)?;
+        let old = all.iter().find(|other| other.is_beside(self) && other.is_of_file());
+        let is_edited = !is_current(Some(wanted), old.map(|old| &old.impairment));
+        is_edited.then(|| Setting { is_down: false, ..self.clone() })
+    }
+
+    /// Returns the setting that a new interface gets, given the topology file's `end`. See [`Setting::replaced_by`] for `all`.
+    pub fn updated(&self, end: &End, all: &[Setting]) -> Option<Setting> {
+        let wanted = end.impairment_to(&self.to);
+        if self.replaced_by(end, all).is_some() || wanted.is_none() && (self.is_off || self.is_of_file()) {
+            return self.clone().link_state();
+        }
+
+        match wanted {
+            Some(wanted) if self.is_of_file() && !is_current(Some(wanted), Some(&self.impairment)) => {
+                Some(Setting {
+                    impairment: Impairment { set_at_ms: impairments::now_ms(), ..*wanted },
+                    ..self.clone()
+                })
+            }
+            _ => Some(self.clone()),
+        }
     }
 
     pub fn rule(&self) -> Option<ImpairmentRule> {
@@ -87,7 +167,7 @@ impl Setting {
         let mut calls = Vec::new();
         if let Some(rule) = self.rule() {
             calls.push(impairments::set_rules(container, &place, &[rule], start_ms));
-        } else if self.impairment != Impairment::default() {
+        } else if self.has_impairment() {
             calls.push(impairments::set(container, &place, &self.impairment, start_ms));
         }
         if self.is_down {
@@ -112,7 +192,7 @@ impl Setting {
         let mut commands = Vec::new();
         if !self.to.is_empty() {
             commands.push(format!("vswitchctl impair rm {link} --to {}", list_destinations(&self.to)));
-        } else if self.impairment != Impairment::default() {
+        } else if self.has_impairment() {
             commands.push(format!("vswitchctl impair rm {link}"));
         }
         if self.is_down {
@@ -127,7 +207,7 @@ impl Setting {
             other.interface == self.interface && other.is_inbound == self.is_inbound && !other.to.is_empty()
         });
 
-        if self.to.is_empty() && self.impairment != Impairment::default() && rules.clone().next().is_some() {
+        if self.to.is_empty() && self.has_impairment() && rules.clone().next().is_some() {
             return "to remove it together with the interface's rules";
         }
         if !self.impairment.is_partition()
@@ -140,7 +220,11 @@ impl Setting {
 
     /// Tells the user that the setting ends.
     pub fn report_loss(&self, node: &str, reason: impl Display) {
-        warn(format_args!("cannot keep the impairment of {node}:{self}: {reason}"));
+        warn(self.describe_loss(node, reason));
+    }
+
+    pub fn describe_loss(&self, node: &str, reason: impl Display) -> String {
+        format!("cannot keep the impairment of {node}:{self}: {reason}")
     }
 
     fn suffix(&self) -> &'static str {
@@ -157,6 +241,7 @@ impl Display for Setting {
 
         let mut parts = vec![self.impairment.to_string()];
         parts.retain(|part| !part.is_empty());
+        parts.extend(self.is_off.then(|| "none".into()));
         parts.extend(self.is_down.then(|| "link down".into()));
         write!(f, " ({})", parts.join(", "))
     }
@@ -206,13 +291,18 @@ impl KeptImpairments {
         }
 
         let mut settings = self.get(node)?;
-        settings.retain(|old| !new.contains(old));
-        settings.extend(new);
+        for setting in new {
+            // An interrupted command may have restored only some of the settings.
+            match settings.iter_mut().find(|old| old.is_in_place_of(&setting)) {
+                Some(old) => *old = setting,
+                None => settings.push(setting),
+            }
+        }
         self.set(node, settings)
     }
 
     fn set(&self, node: &str, mut settings: Vec<Setting>) -> Result<(), Failure> {
-        settings.retain(|setting| setting.is_down || setting.impairment != Impairment::default());
+        settings.retain(|setting| setting.is_down || setting.has_impairment());
         if settings.is_empty() {
             return self.remove(node);
         }
@@ -220,18 +310,31 @@ impl KeptImpairments {
     }
 
     pub fn remove(&self, node: &str) -> Result<(), Failure> {
-        let path = self.path(node);
-        match fs::remove_file(&path) {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(failed(&path, &error)),
-            _ => Ok(()),
-        }
+        remove_file(&self.path(node))?;
+        if self.nodes().is_empty() { self.remove_owner() } else { Ok(()) }
+    }
+
+    pub fn owner(&self) -> Option<Owner> {
+        serde_json::from_slice(&fs::read(self.directory.join(OWNER)).ok()?).ok()
+    }
+
+    pub fn set_owner(&self, lab: &Lab, file: &str) -> Result<(), Failure> {
+        let nodes = lab.nodes.values().filter(|node| node.kind.is_own());
+        let containers = nodes.map(|node| (node.name.clone(), node.container.clone())).collect();
+        let owner = serde_json::to_vec(&Owner { file: file.into(), containers }).expect("it is plain data");
+        private_file::write(&self.directory.join(OWNER), &owner)
+    }
+
+    pub fn remove_owner(&self) -> Result<(), Failure> {
+        remove_file(&self.directory.join(OWNER))
     }
 
     /// Does to a node's settings what `impair rm` does to those in vswitchd. Returns whether the target has selected any.
     pub fn remove_impairments(&self, node: &str, target: &ImpairmentTarget) -> Result<bool, Failure> {
         let to = ImpairmentRule::new(target.to.clone(), Impairment::default()).to;
         let mut settings = self.get(node)?;
-        let mut selected: Vec<&mut Setting> = settings.iter_mut().collect();
+        let mut selected: Vec<&mut Setting> =
+            settings.iter_mut().filter(|setting| !setting.is_of_file()).collect();
         if let Some(place) = &target.interface {
             selected.retain(|setting| setting.is_at(place));
         }
@@ -246,6 +349,7 @@ impl KeptImpairments {
         let is_found = !selected.is_empty();
         for setting in selected {
             setting.impairment = Impairment::default();
+            setting.is_off = false;
             if setting.is_down {
                 let command = setting.removal(&target.container);
                 warn(format_args!(
@@ -273,7 +377,8 @@ impl KeptImpairments {
     }
 
     pub fn clear(&self) -> Result<(), Failure> {
-        self.retain(|_| false)
+        self.retain(|_| false)?;
+        self.remove_owner()
     }
 
     pub fn retain(&self, is_kept: impl Fn(&str) -> bool) -> Result<(), Failure> {
@@ -300,7 +405,7 @@ impl KeptImpairments {
             let Some(defined) = returning.and_then(|lab| lab.nodes.get(&node)) else {
                 let reason = match returning {
                     Some(_) => "the node is no longer on this host",
-                    None => "the lab has no container left on this host",
+                    None => "the lab has no container left on this host, or comes from another file",
                 };
                 settings.iter().for_each(|setting| setting.report_loss(&node, reason));
                 self.remove(&node)?;
@@ -316,5 +421,12 @@ impl KeptImpairments {
             }
         }
         Ok(())
+    }
+}
+
+fn remove_file(path: &Path) -> Result<(), Failure> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(failed(path, &error)),
+        _ => Ok(()),
     }
 }

@@ -165,6 +165,9 @@ pub struct HostState {
     /// The list of those disks. Version 0.4.0 and earlier do not send it.
     #[serde(default)]
     pub disks: Option<Vec<DiskStatus>>,
+    /// Whether the host keeps impairments for absent nodes. Only commands that lock the lab ask.
+    #[serde(default)]
+    pub has_kept_impairments: bool,
 }
 
 impl HostState {

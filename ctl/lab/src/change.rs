@@ -148,8 +148,8 @@ fn link_changes(lab: &Lab, node: &Node, there: &FoundNode, found: &Found) -> (Ve
     (old, wanted.keys().copied().filter(has_changed).cloned().collect())
 }
 
-/// Returns the networks on which a node's impairment must be set or removed after `change`. An impairment that the user has set
-/// is replaced only if the topology file has one for that interface.
+/// Returns the networks on which a node's impairment must be set or removed after `change`. The user's own settings do not
+/// count, because vswitchd remembers those of the topology file beneath them.
 pub fn impairment_changes(lab: &Lab, node: &Node, found: &Found, change: &Change) -> Vec<Name> {
     if *change == Change::Keep && found.nodes.get(&node.name).is_none_or(|there| !there.is_running) {
         return Vec::new();

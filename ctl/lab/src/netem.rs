@@ -26,10 +26,6 @@ const KEYS: [&str; 9] = [
     "rules",
 ];
 
-/// The seeds that `lab up` draws are this number plus a smaller one. That distinguishes their impairments from those that the user
-/// has set, in a way that every version of vswitchd can store.
-const DRAWN_SEEDS: u64 = 1 << 48;
-
 /// The MTU that published experiments and traces assume.
 const ETHERNET_MTU: u32 = 1500;
 
@@ -46,6 +42,14 @@ impl End {
     /// Returns the interface's own impairment and those of its rules.
     pub fn impairments(&self) -> impl Iterator<Item = &Impairment> {
         self.netem.iter().chain(self.rules.iter().map(|rule| &rule.impairment))
+    }
+
+    /// Returns the impairment of the rule with these destinations, or without any, the interface's own.
+    pub fn impairment_to(&self, to: &[Destination]) -> Option<&Impairment> {
+        if to.is_empty() {
+            return self.netem.as_ref();
+        }
+        self.rules.iter().find(|rule| rule.to == to).map(|rule| &rule.impairment)
     }
 
     /// Like [`End::impairments`], with the files of each.
@@ -170,7 +174,7 @@ impl Lab {
     pub fn draw_seeds(&mut self, mut random: impl FnMut() -> u64) {
         let ends = self.networks.values_mut().flat_map(|network| network.ends.values_mut());
         for (netem, _) in ends.flat_map(End::impairments_mut).filter(|(netem, _)| !netem.has_topology_seed) {
-            netem.seed = DRAWN_SEEDS + random() % DRAWN_SEEDS;
+            netem.seed = Impairment::DRAWN_SEEDS + random() % Impairment::DRAWN_SEEDS;
         }
     }
 }
@@ -180,14 +184,9 @@ fn depends_on_mtu(netem: &Impairment) -> bool {
     !netem.is_partition() && (has_losses || netem.bits_per_s > 0 || netem.has_file())
 }
 
-/// Whether `lab up` has set an impairment, rather than the user.
-pub fn is_of_lab(found: &Impairment) -> bool {
-    found.has_topology_seed || found.seed / DRAWN_SEEDS == 1
-}
-
 /// Like [`is_current`], for the rules of an interface.
 pub fn are_rules_current(wanted: &[ImpairmentRule], found: &[ImpairmentRule]) -> bool {
-    let found: Vec<_> = found.iter().filter(|rule| is_of_lab(&rule.impairment)).collect();
+    let found: Vec<_> = found.iter().filter(|rule| rule.impairment.is_of_lab()).collect();
     wanted.len() == found.len()
         && wanted.iter().zip(found).all(|(wanted, found)| {
             wanted.to == found.to && is_current(Some(&wanted.impairment), Some(&found.impairment))
@@ -199,9 +198,10 @@ pub fn are_rules_current(wanted: &[ImpairmentRule], found: &[ImpairmentRule]) ->
 pub fn is_current(wanted: Option<&Impairment>, found: Option<&Impairment>) -> bool {
     let settings = |netem: &Impairment| Impairment {
         seed: if netem.has_topology_seed { netem.seed } else { 0 },
+        set_at_ms: 0,
         ..*netem
     };
-    let of_lab = found.filter(|found| is_of_lab(found));
+    let of_lab = found.filter(|found| found.is_of_lab());
     wanted.map(settings) == of_lab.map(settings)
 }
 

@@ -45,10 +45,22 @@ pub struct Impaired {
     /// Whether the link passes no frames because vswitchd has lost its copy of the schedule or the trace.
     #[serde(default)]
     pub file_lost: bool,
+    /// Where the settings come from: `file` for the `netem` of a lab's topology file, or `user`.
+    #[serde(default)]
+    pub source: String,
+    /// Whether these are settings of the topology file that do not apply now, because the user's have taken their place.
+    #[serde(default)]
+    pub overridden: bool,
     #[serde(flatten)]
     pub impairment: Impairment,
     #[serde(flatten)]
     pub stats: ImpairmentStats,
+}
+
+impl Impaired {
+    /// The values of [`Impaired::source`].
+    pub const FILE: &str = "file";
+    pub const USER: &str = "user";
 }
 
 /// The traffic whose impairment a request changes.

@@ -162,6 +162,10 @@ impl Impairment {
         "queue",
     ];
 
+    /// The seeds that `lab up` draws are this number plus a smaller one. That distinguishes their impairments from those that the user
+    /// has set, in a way that every version of vswitchd can store.
+    pub const DRAWN_SEEDS: u64 = 1 << 48;
+
     /// Changes the setting that has this name in flags, topology files and schedules.
     ///
     /// # Errors
@@ -205,6 +209,11 @@ impl Impairment {
     /// Whether every frame is lost, for as long as the impairment is set.
     pub fn is_partition(&self) -> bool {
         self.loss_ppm == MILLION && self.schedule.is_none()
+    }
+
+    /// Whether `lab up` has set the impairment, rather than the user.
+    pub fn is_of_lab(&self) -> bool {
+        self.has_topology_seed || self.seed / Impairment::DRAWN_SEEDS == 1
     }
 
     /// Whether the seed can affect any frame.

@@ -28,6 +28,15 @@ pub enum Destination {
     Container(Name),
 }
 
+impl Destination {
+    pub fn name(&self) -> Option<&Name> {
+        match self {
+            Destination::Container(name) => Some(name),
+            Destination::Prefix(_) => None,
+        }
+    }
+}
+
 impl FromStr for Destination {
     type Err = &'static str;
 
@@ -140,10 +149,7 @@ impl ImpairmentRule {
 
     /// Returns the names of the containers among the destinations.
     pub fn names(&self) -> impl Iterator<Item = &Name> {
-        self.to.iter().filter_map(|destination| match destination {
-            Destination::Container(name) => Some(name),
-            Destination::Prefix(_) => None,
-        })
+        self.to.iter().filter_map(Destination::name)
     }
 }
 

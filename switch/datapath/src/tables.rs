@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use foldhash::fast::RandomState;
 use ipnet::IpNet;
-use vswitch_proto::command::NetworkKind;
+use vswitch_proto::command::{ImpairmentRule, NetworkKind};
 use vswitch_proto::id::{MacAddr, PortId, Vni};
 use vswitch_proto::security::{PortSecurity, Servers};
 use vswitch_proto::wire::encapsulation::Encapsulation;
@@ -60,7 +60,7 @@ pub struct Tables {
     pub detours: Map<PortId, Arc<Prefixes>>,
     /// The ports that get only the clients of cluster-wide ports, while another interface of the same container gets the others.
     pub second_targets: Set<PortId>,
-    /// For each port whose rules include a partition, the ports that do not get its multicast and broadcast packets.
+    /// For each port whose rules include a partition or a schedule, the receivers that those rules can cut off.
     pub partitions: Map<PortId, Arc<CutOff>>,
     /// The ports of the replicas that are ready. Other replicas get the clients of a shared TCP port only if none of these accepts them.
     pub ready_replicas: Set<PortId>,
@@ -368,11 +368,21 @@ pub struct Guest {
     pub encrypted_subnets: Prefixes,
 }
 
-/// The local ports that a sender's partitions cut off, for each IP version.
+/// The receivers that a sender's rules cut off while they lose every packet, for each IP version.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CutOff {
-    pub ipv4: Set<PortId>,
-    pub ipv6: Set<PortId>,
+    pub ipv4: Receivers,
+    pub ipv6: Receivers,
+    /// Whether unicast packets are dropped too, because the rules cannot select them by their addresses.
+    pub includes_unicast: bool,
+}
+
+/// Members of a network, each with the rule that applies to it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Receivers {
+    pub ports: Map<PortId, Arc<ImpairmentRule>>,
+    /// The endpoints on other hosts.
+    pub remotes: Map<MacAddr, Arc<ImpairmentRule>>,
 }
 
 /// The remote endpoints and tunnels of a network that spans several hosts.

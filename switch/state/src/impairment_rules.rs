@@ -5,14 +5,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use vswitch_datapath::link::ResolvedRule;
 use vswitch_proto::command::{
     Addresses, ContainerKind, Destination, Impairment, ImpairmentRule, LAB_NODE_LABEL, LAB_STARTING_SUFFIX,
+    NetworkKind,
 };
 use vswitch_proto::id::{ContainerId, Name, NetworkId};
 
-use crate::{Container, Feature, State, View};
+use crate::shared::Lease;
+use crate::{Container, Feature, Network, State, View};
 
 /// Maximum number of removed interfaces whose rules are kept. Beyond that, the oldest are forgotten.
 const KEPT_MAX: usize = 256;
@@ -112,6 +114,17 @@ pub fn name_in_rules(container: &Container) -> &str {
     }
 }
 
+/// Returns the names by which rules refer to the container of a lease. A lease has no labels, so a lab node that is starting is recognized
+/// by its link without addresses, or by the alias that it has from its topology file.
+pub fn names_of_lease(lease: &Lease) -> impl Iterator<Item = &str> {
+    let name = lease.container_name.as_str();
+    let is_node = |name: &&str| {
+        lease.addresses.ips().next().is_none()
+            || lease.aliases.iter().any(|alias| name.ends_with(alias.as_str()))
+    };
+    std::iter::once(name).chain(name.strip_suffix(LAB_STARTING_SUFFIX).filter(is_node))
+}
+
 /// Returns the current addresses of the containers that the rules name, on this node and on others. A container without addresses
 /// is left out.
 pub fn addresses_by_name<'a>(
@@ -134,9 +147,9 @@ pub fn addresses_by_name<'a>(
         }
     }
 
-    for lease in view.shared.leases() {
-        if lease.node != view.me && names.contains_key(lease.container_name.as_str()) {
-            add_addresses(&mut found, &lease.container_name, lease.addresses);
+    for lease in view.shared.leases().filter(|lease| lease.node != view.me) {
+        for name in names_of_lease(lease).filter_map(|name| names.get(name)) {
+            add_addresses(&mut found, name, lease.addresses);
         }
     }
     found
@@ -150,34 +163,61 @@ fn add_addresses<'a>(found: &mut BTreeMap<&'a Name, BTreeSet<IpNet>>, name: &'a 
     }
 }
 
+/// The settings of a link that decide which rule a packet follows.
+#[derive(Clone, Copy)]
+pub struct LinkRules<'a> {
+    pub container: &'a ContainerId,
+    pub network: &'a Network,
+    pub own: Option<Impairment>,
+    pub rules: &'a [ImpairmentRule],
+}
+
 /// Returns the rules with the addresses that their destinations currently stand for.
-pub fn resolve(view: View<'_>, rules: &[ImpairmentRule]) -> Vec<ResolvedRule> {
-    let addresses = addresses_by_name(view, rules);
+pub fn resolve(view: View<'_>, link: LinkRules<'_>) -> Vec<ResolvedRule> {
+    let addresses = addresses_by_name(view, link.rules);
+    // If the user cuts a whole link, the topology file's rules must not let packets through.
+    let is_cut = link.own.is_some_and(|own| own.is_partition() && !own.is_of_lab());
 
     let mut resolved = Vec::new();
-    for rule in rules {
+    for rule in link.rules {
         let mut prefixes = Vec::new();
         for destination in &rule.to {
             match destination {
+                Destination::Prefix(_) if is_cut && rule.impairment.is_of_lab() => {}
                 Destination::Prefix(prefix) => prefixes.push(*prefix),
                 Destination::Container(name) => prefixes.extend(addresses.get(name).into_iter().flatten()),
             }
         }
-        resolved.push(ResolvedRule { rule: rule.clone(), prefixes });
+
+        let is_for_other_end = link.network.kind == NetworkKind::Wire
+            && rule.names().any(|name| may_be_other_end(view, link, name));
+        resolved.push(ResolvedRule { rule: rule.clone(), prefixes, is_for_other_end });
     }
     resolved
 }
 
+/// Whether the other end of a wire has this name, or is missing. A rule must already apply at the moment that its destination returns.
+fn may_be_other_end(view: View<'_>, link: LinkRules<'_>, name: &Name) -> bool {
+    let id = &link.network.id;
+    let local = view.local.endpoints_in(id).find(|end| end.container != *link.container);
+    if let Some(other) = local.and_then(|end| view.local.container(&end.container)) {
+        return name_in_rules(other) == name.as_str();
+    }
+
+    let remote = view.shared.leases_in(id).find(|lease| lease.node != view.me);
+    remote.map_or(!link.network.has_parent(), |lease| names_of_lease(lease).any(|own| own == name.as_str()))
+}
+
 /// Returns the destinations that lie within one of an interface's partitions, but follow a rule that lets packets pass.
-pub fn partition_exceptions(
-    view: View<'_>,
-    own: Option<Impairment>,
-    rules: &[ImpairmentRule],
-) -> BTreeSet<Destination> {
+pub fn partition_exceptions(view: View<'_>, link: LinkRules<'_>) -> BTreeSet<Destination> {
+    let LinkRules { own, rules, .. } = link;
     let mut blocked = BTreeSet::new();
     let mut passing = BTreeSet::new();
-    for ResolvedRule { rule, prefixes } in resolve(view, rules) {
-        if rule.impairment.is_partition() {
+    for ResolvedRule { rule, prefixes, is_for_other_end } in resolve(view, link) {
+        if rule.impairment.is_partition() && is_for_other_end {
+            passing.clear();
+            blocked.extend([IpNet::V4(Ipv4Net::default()), IpNet::V6(Ipv6Net::default())]);
+        } else if rule.impairment.is_partition() {
             passing.retain(|prefix| !prefixes.contains(prefix));
             blocked.extend(prefixes);
         } else {
@@ -214,8 +254,7 @@ pub(crate) fn affected_containers(old: View<'_>, new: View<'_>) -> Vec<Container
     }
 
     for change in new.shared.changed_leases(old.shared) {
-        names
-            .extend(change.before.into_iter().chain(change.after).map(|lease| lease.container_name.as_str()));
+        names.extend(change.before.into_iter().chain(change.after).flat_map(names_of_lease));
     }
 
     if names.is_empty() {

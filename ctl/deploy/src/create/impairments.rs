@@ -3,8 +3,7 @@
 use std::sync::PoisonError;
 
 use vswitch_cli::failure::{Failure, UNREACHABLE, complain, warn};
-use vswitch_lab::netem::is_of_lab;
-use vswitch_lab::{NetworkMode, Node};
+use vswitch_lab::{End, NetworkMode, Node};
 use vswitch_proto::api::Impaired;
 use vswitch_proto::command::{HOST_NAMESPACE, Impairment, ImpairmentRule};
 use vswitch_proto::id::Name;
@@ -24,31 +23,31 @@ impl Creator {
         }
 
         // A container outside the lab loses only the lab's links.
-        let rows =
-            status.impaired.iter().filter(|row| status.is_own || status.links.contains_key(&row.network));
-        let settings = rows.filter_map(|row| self.setting(status, row).of_user());
-        self.keep(&status.node, settings)
+        let settings = self.settings(status, |row| status.is_own || status.links.contains_key(&row.network));
+        self.keep(&status.node, Setting::all_of_user(&settings))
     }
 
     /// Keeps the user's settings of the links that a running node is about to lose.
     pub(super) fn keep_for_new_links(&self, status: &NodeStatus, networks: &[Name]) -> Result<(), Failure> {
-        let rows = status.impaired.iter().filter(|row| networks.contains(&row.network));
-        self.keep(&status.node, rows.filter_map(|row| self.setting(status, row).of_user()))
+        let settings = self.settings(status, |row| networks.contains(&row.network));
+        self.keep(&status.node, Setting::all_of_user(&settings))
     }
 
     /// Keeps all settings of the network namespace that a restarted Docker or Podman container has left.
     pub(super) fn keep_for_new_namespace(&self, status: &NodeStatus) -> Result<(), Failure> {
-        let rows = status.impaired.iter().filter(|row| status.adopted == Some(row.container_id.to_string()));
-        self.keep(&status.node, rows.map(|row| self.setting(status, row)))
+        let settings = self.settings(status, |row| status.adopted == Some(row.container_id.to_string()));
+        self.keep(&status.node, settings)
     }
 
-    fn setting(&self, status: &NodeStatus, row: &Impaired) -> Setting {
-        Setting::of(row, self.lab.links_of(&status.node).contains_key(&row.network))
+    fn settings(&self, status: &NodeStatus, is_selected: impl Fn(&Impaired) -> bool) -> Vec<Setting> {
+        let rows: Vec<&Impaired> = status.impaired.iter().filter(|row| is_selected(row)).collect();
+        let links = self.lab.links_of(&status.node);
+        Setting::of_rows(&rows, |network| links.contains_key(network))
     }
 
     /// Stores the settings whose interfaces will exist again, and names the others. If the node is not in this host's part of
     /// the lab, the [agent](crate::agent) decides at the end, because it knows whether the node has moved.
-    fn keep(&self, name: &str, settings: impl Iterator<Item = Setting>) -> Result<(), Failure> {
+    fn keep(&self, name: &str, settings: Vec<Setting>) -> Result<(), Failure> {
         let node = self.lab.nodes.get(name);
         let is_managed = node.is_some_and(|node| node.network_mode == NetworkMode::Management);
 
@@ -59,7 +58,7 @@ impl Creator {
                 || is_managed && setting.network == self.lab.management.network
             {
                 kept.push(setting);
-            } else {
+            } else if let Some(setting) = setting.of_user() {
                 setting.report_loss(
                     name,
                     format_args!("the file does not connect the node to {}", setting.network),
@@ -67,7 +66,8 @@ impl Creator {
             }
         }
 
-        self.kept.add(name, kept)
+        self.kept.add(name, kept)?;
+        if self.kept.nodes().is_empty() { Ok(()) } else { self.kept.set_owner(&self.lab, &self.file) }
     }
 
     /// Gives a node's new interfaces the settings that were kept for them, and names those that vswitchd refuses.
@@ -78,44 +78,42 @@ impl Creator {
         }
 
         let in_daemon = self.name_in_daemon(node).await?;
-        for setting in &settings {
+        let mut restored = Vec::new();
+        for kept in &settings {
+            let end = self.end(&node.name, &kept.network);
+            if let Some(replaced) = end.and_then(|end| kept.replaced_by(end, &settings)) {
+                self.report_replaced(&node.name, &replaced);
+            }
+            let Some(setting) = end.map_or_else(|| Some(kept.clone()), |end| kept.updated(end, &settings))
+            else {
+                continue;
+            };
+
             // The engine connects a node to the management network, which may use vswitch's plugin.
             let is_of_engine = node.image.is_some() && !setting.is_link;
             let container = if is_of_engine { node.container.as_str() } else { &in_daemon };
-            match self.restore_setting(container, setting).await {
+            match self.restore_setting(container, &setting).await {
                 Err(failure) if failure.code() == UNREACHABLE => return Err(failure),
                 Err(failure) => setting.report_loss(&node.name, failure),
-                Ok(()) => self.report_restored(&node.name, setting),
+                Ok(()) => {
+                    if let Some(own) = setting.clone().of_user() {
+                        complain(format_args!("keeping the impairment of {}:{own}", node.name));
+                    }
+                    restored.push(setting);
+                }
             }
         }
 
-        self.restored.lock().unwrap_or_else(PoisonError::into_inner).insert(node.name.clone(), settings);
+        self.restored.lock().unwrap_or_else(PoisonError::into_inner).insert(node.name.clone(), restored);
         self.kept.remove(&node.name)
     }
 
-    /// Returns the user's impairment in a setting, if the topology file has one that takes its place.
-    fn replaced_part(&self, node: &str, setting: &Setting) -> Option<Setting> {
-        let end = self.lab.networks.get(&setting.network)?.ends.get(node)?;
-        setting.clone().of_user()?.replaced_by(end)
+    fn report_replaced(&self, node: &str, setting: &Setting) {
+        self.warn_once(setting.describe_loss(node, "its netem in the file was edited"));
     }
 
-    fn report_restored(&self, node: &str, setting: &Setting) {
-        let is_replaced = self.replaced_part(node, setting).is_some();
-        let kept = if is_replaced { setting.clone().link_state() } else { setting.clone().of_user() };
-        if let Some(kept) = kept {
-            complain(format_args!("keeping the impairment of {node}:{kept}"));
-        }
-    }
-
-    /// Names the restored impairments in these networks that give way to those of the topology file.
-    fn report_replaced(&self, node: &str, networks: &[Name]) {
-        let restored = self.restored.lock().unwrap_or_else(PoisonError::into_inner);
-        let settings = restored.get(node).into_iter().flatten();
-        for setting in settings.filter(|setting| networks.contains(&setting.network)) {
-            if let Some(replaced) = self.replaced_part(node, setting) {
-                replaced.report_loss(node, "the file has its own netem for this interface");
-            }
-        }
+    fn end(&self, node: &str, network: &Name) -> Option<&End> {
+        self.lab.networks.get(network)?.ends.get(node)
     }
 
     async fn restore_setting(&self, container: &str, setting: &Setting) -> Result<(), Failure> {
@@ -147,12 +145,13 @@ impl Creator {
         })
     }
 
-    /// Returns an end of a link with the rules of the topology file, and then the user's partitions, which those would replace.
-    fn impaired_end(&self, node: &str, network: &Name, remover: &Remover) -> vswitch_lab::End {
+    /// Returns an end of a link with the rules of the topology file, and then the user's partitions, which version 1.0.0-rc.1 of
+    /// vswitchd would replace with those.
+    fn impaired_end(&self, node: &str, network: &Name, remover: &Remover) -> End {
         let mut end = self.lab.networks[network].ends[node].clone();
         let earlier = self.earlier_rules(node, network, remover).into_iter();
         end.rules
-            .extend(earlier.filter(|rule| rule.impairment.is_partition() && !is_of_lab(&rule.impairment)));
+            .extend(earlier.filter(|rule| rule.impairment.is_partition() && !rule.impairment.is_of_lab()));
         end
     }
 
@@ -164,20 +163,29 @@ impl Creator {
     ) -> Result<(), Failure> {
         let container = self.name_in_daemon(node).await?;
         let status = remover.status(&node.name);
-        self.report_replaced(&node.name, networks);
+        let earlier = status.map(|status| self.settings(status, |_| true)).unwrap_or_default();
 
         for network in networks {
-            // Settings that impair nothing remove those of an earlier `lab up`. The user's own stay.
             let mut end = self.impaired_end(&node.name, network, remover);
-            if status.and_then(|status| status.impairments.get(network)).is_some_and(is_of_lab) {
-                end.netem.get_or_insert_default();
+            let mut edited = end.unimpaired();
+            for setting in earlier.iter().filter(|setting| setting.network == *network) {
+                let Some(replaced) = setting.replaced_by(&end, &earlier) else { continue };
+                match replaced.rule() {
+                    Some(rule) => {
+                        edited.rules.extend(end.rules.iter().find(|own| own.to == rule.to).cloned())
+                    }
+                    None => edited.netem = end.netem,
+                }
+                self.report_replaced(&node.name, &replaced);
             }
-            let old = status.and_then(|status| status.rules.get(network)).into_iter().flatten();
-            for rule in old.filter(|rule| is_of_lab(&rule.impairment)) {
-                end.rules.insert(0, ImpairmentRule::new(rule.to.clone(), Impairment::default()));
+            if let Some(status) = status {
+                add_removals(&mut end, status, network);
             }
 
-            for call in impairments::set_end(&container, network, &end, impairments::now_ms()) {
+            let start_ms = impairments::now_ms();
+            let replacements = impairments::set_end(&container, network, &edited, start_ms).into_iter();
+            let replacements = replacements.map(|call| call.query("replace", "true"));
+            for call in replacements.chain(impairments::set_end(&container, network, &end, start_ms)) {
                 // The daemon's warnings begin with the temporary name of the node's container.
                 let place = format!("{container}:{network}");
                 for warning in self.client.perform_for_warnings(call).await? {
@@ -211,5 +219,19 @@ impl Creator {
             }
         }
         Ok(())
+    }
+}
+
+/// Adds settings that impair nothing, which remove those of an earlier `lab up` that the topology file no longer has.
+fn add_removals(end: &mut End, status: &NodeStatus, network: &Name) {
+    let removal = Impairment { has_topology_seed: true, ..Impairment::default() };
+    if status.impairments.get(network).is_some_and(Impairment::is_of_lab) {
+        end.netem.get_or_insert(removal);
+    }
+
+    for rule in status.rules.get(network).into_iter().flatten() {
+        if rule.impairment.is_of_lab() && end.impairment_to(&rule.to).is_none() {
+            end.rules.insert(0, ImpairmentRule::new(rule.to.clone(), removal));
+        }
     }
 }

@@ -32,13 +32,15 @@ vswitchctl impair set us1 --to eu1,eu2 --both-ways --loss 100%"
     #[command(
         visible_alias = "list",
         after_help = "Template fields: {{.container}} {{.container_id}} {{.interface}} {{.inbound}} {{.to}} {{.network}} {{.network_id}} {{.mtu}} {{.time_ms}} {{.up}} \
-{{.asked}} {{.achieved}} {{.warning}} {{.file_lost}} {{.delay_us}} {{.jitter_us}} {{.loss_ppm}} {{.corruption_ppm}} {{.bits_per_s}} {{.seed}} {{.set_at_ms}} \
+{{.asked}} {{.achieved}} {{.warning}} {{.file_lost}} {{.source}} {{.overridden}} \
+{{.delay_us}} {{.jitter_us}} {{.loss_ppm}} {{.corruption_ppm}} {{.bits_per_s}} {{.seed}} {{.set_at_ms}} \
 {{.frames}} {{.lost}} {{.corrupted}} {{.overflowed}} {{.released}} {{.delay_ns}} {{.queued_bits}} {{.queued_ns}} \
-{{.duplicated}} {{.codel_dropped}} {{.codel_marked}} {{.missed}} {{.late}} {{.backlog_frames}} {{.backlog_bytes}} {{.queuing_ns}} \
+{{.duplicated}} {{.codel_dropped}} {{.codel_marked}} {{.missed}} {{.late}} {{.late_ns}} {{.late_max_ns}} \
+{{.backlog_frames}} {{.backlog_bytes}} {{.queuing_ns}} \
 {{.active_bits}} {{.active_ns}}"
     )]
     Ls {
-        /// Only display interface names
+        /// Only display the names of the interfaces that 'impair rm' accepts
         #[arg(short, long)]
         quiet: bool,
         /// Output format: table, 'table TEMPLATE', json or a Go template
@@ -48,7 +50,7 @@ vswitchctl impair set us1 --to eu1,eu2 --both-ways --loss 100%"
         #[arg(long, value_name = "TIME", value_parser = interval, conflicts_with = "quiet")]
         interval: Option<Duration>,
     },
-    /// Remove the impairment and all rules from interfaces
+    /// Remove your impairment and rules from interfaces; a lab's links return to their topology file's settings
     #[command(visible_alias = "remove")]
     Rm {
         /// Container interfaces, such as r1:eth0, or whatever 'vswitchctl impair ls -q' prints. With --to, a container alone

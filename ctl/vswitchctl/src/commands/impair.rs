@@ -39,10 +39,11 @@ const IMPAIRMENTS: Listing = Listing {
         ("DUPLICATED", "{{.duplicated}}"),
         ("BACKLOG", "{{.backlog_frames}}p/{{.backlog_bytes}}b"),
         ("MTU", "{{.mtu}}"),
+        ("SOURCE", "{{.source}}"),
     ],
-    fields: "container container_id interface inbound to network network_id mtu time_ms up asked achieved warning file_lost \
+    fields: "container container_id interface inbound to network network_id mtu time_ms up asked achieved warning file_lost source overridden \
              delay_us jitter_us loss_ppm corruption_ppm bits_per_s seed set_at_ms frames lost corrupted overflowed released \
-             delay_ns queued_bits queued_ns duplicated codel_dropped codel_marked missed late backlog_frames backlog_bytes \
+             delay_ns queued_bits queued_ns duplicated codel_dropped codel_marked missed late late_ns late_max_ns backlog_frames backlog_bytes \
              queuing_ns active_bits active_ns",
     headings: &[],
     quiet: NAME,
@@ -113,7 +114,7 @@ async fn remove(
 ) -> Result<u8, Failure> {
     // `impair rm $(impair ls -q)` must also work if the list is empty.
     if links.is_empty() {
-        if client.fetch::<Vec<Impaired>>(impairments::list()).await?.is_empty() {
+        if !client.fetch::<Vec<Impaired>>(impairments::list()).await?.iter().any(is_removable) {
             return Ok(0);
         }
         return Err(Failure::usage(
@@ -137,6 +138,11 @@ async fn remove(
         }
         Err(failure) => Err(failure),
     }
+}
+
+/// Whether `impair rm` accepts a row's interface. It leaves the settings of a topology file alone.
+fn is_removable(row: &Impaired) -> bool {
+    row.source != Impaired::FILE || !row.up
 }
 
 fn removal(targets: &[ImpairmentTarget]) -> Call {
@@ -270,6 +276,7 @@ async fn change_all(client: &Client, links: &[String], call: Call) -> Result<boo
 async fn list(client: &Client, format: &ListFormat, quiet: bool) -> Result<u8, Failure> {
     let mut rows: Vec<Impaired> = client.fetch(impairments::list()).await?;
     if quiet {
+        rows.retain(is_removable);
         rows.dedup_by_key(|row| (row.container_id, row.network_id, row.inbound));
     }
     print(IMPAIRMENTS.print(format, quiet, &rows)?)?;
@@ -345,6 +352,8 @@ mod tests {
             mtu: 1500,
             time_ms: 1,
             file_lost: false,
+            source: Impaired::USER.into(),
+            overridden: false,
             network: "blue".parse().unwrap(),
             network_id: NetworkId([1; 32]),
             up: true,
@@ -358,8 +367,8 @@ mod tests {
         let print = |format: &str, quiet| IMPAIRMENTS.print(&format.parse().unwrap(), quiet, &rows).unwrap();
         assert_eq!(
             print("table", false),
-            "INTERFACE   NETWORK   ASKED        ACHIEVED       FRAMES    LOST      CORRUPTED   OVERFLOWED   CODEL     MISSED    DUPLICATED   BACKLOG   MTU\n\
-             r1:eth1     blue      delay 50ms   delay 50.1ms   10        0         0           0            0         0         0            0p/0b     1500\n"
+            "INTERFACE   NETWORK   ASKED        ACHIEVED       FRAMES    LOST      CORRUPTED   OVERFLOWED   CODEL     MISSED    DUPLICATED   BACKLOG   MTU       SOURCE\n\
+             r1:eth1     blue      delay 50ms   delay 50.1ms   10        0         0           0            0         0         0            0p/0b     1500      user\n"
         );
         assert_eq!(print("table", true), "r1:eth1\n");
         assert_eq!(print("{{.delay_us}} {{.seed}} {{.frames}}", false), "50000 7 10\n");

@@ -13,6 +13,7 @@ pub const ALL: &[Entry] = &[
     IDLE_LEASES,
     OVERLAY_SUBNETS,
     IMPAIRMENTS,
+    OVERRIDDEN_NETEM,
     IDENTITY,
     STARTS,
     AUTHORITY,
@@ -103,6 +104,14 @@ pub const IMPAIRMENTS: Entry = Entry {
     contents: "A directory with copies of [schedules and traces](impair.md#change-a-link-over-time), named after their \
         digests. Each upload removes those that are unused and over an hour old.",
     if_lost: "A link that uses the file passes no frames until you set its impairment again.",
+};
+
+pub const OVERRIDDEN_NETEM: Entry = Entry {
+    name: "overridden-netem.json",
+    scope: Scope::Host,
+    kind: Kind::Hint,
+    contents: "The `netem` of each lab link on which [your own settings](topology.md#impairments) apply instead",
+    if_lost: "After you remove your own impairments from a lab's links, run lab up to restore those of the topology file.",
 };
 
 pub const IDENTITY: Entry = Entry {

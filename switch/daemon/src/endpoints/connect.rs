@@ -311,6 +311,12 @@ pub async fn attach(turn: &Turn, container: ContainerId, attachment: Attachment)
         check_dead_interfaces(control.snapshot().view(), found, &attachment)?;
     }
 
+    // A new link must not inherit the settings of an earlier one in the same network.
+    let state = control.state();
+    if state.container(&container).is_some_and(|found| found.attachment(&network).is_none()) {
+        control.daemon.overridden_netem.set(&state, container, network, None)?;
+    }
+
     note_networks(control, std::slice::from_ref(&attachment)).await?;
     let undo = Command::Disconnect { container, network };
     let endpoint = turn.endpoint(&network);

@@ -3,6 +3,7 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
+use serde::Deserialize;
 use vswitch_datapath::link::Emulation;
 use vswitch_proto::api::{Error, ErrorKind, ImpairmentTarget, SetImpairments, Warned};
 use vswitch_proto::command::{
@@ -10,7 +11,8 @@ use vswitch_proto::command::{
     independent_seed, list_destinations,
 };
 use vswitch_proto::id::{Name, NetworkId};
-use vswitch_state::{View, impairment_rules};
+use vswitch_state::View;
+use vswitch_state::impairment_rules::{self, LinkRules};
 
 use super::link::{Link, Links};
 use crate::control::Control;
@@ -20,6 +22,7 @@ use crate::shared::{error, now_ms, random_bytes};
 use edit::{Edit, Plan, Step};
 
 mod edit;
+pub mod layers;
 pub mod notices;
 mod paths;
 
@@ -47,12 +50,13 @@ pub async fn set(
     for target in &request.targets {
         let links = &containers[target.container.as_str()];
         let to = stored_destinations(view, target.to.clone());
-        let selected = match &impairment {
-            Some(impairment) if is_for_all_links(target) => paths::to_cover(view, links, &to, impairment)?,
+        let selected = match &loaded {
+            Some(emulation) if is_for_all_links(target) => paths::to_cover(view, links, &to, emulation)?,
             None if is_for_all_links(target) => paths::all_with_rule(view, links, &to),
             _ => {
                 let selected = select(view, links, target, &to)?;
                 if impairment.is_some() {
+                    check_neighbors(view, selected.link, &to)?;
                     warnings.extend(paths::missed_names(view, links, &selected));
                 }
                 vec![selected]
@@ -67,11 +71,10 @@ pub async fn set(
             let edit = if to.is_empty() {
                 Edit::Set(direction, impairment)
             } else {
-                let rule = ImpairmentRule::new(to, impairment.unwrap_or_default());
-                check_names(view, link, &rule)?;
-                Edit::AddRules(vec![rule])
+                check_names(view, link, &to, loaded.as_ref())?;
+                Edit::AddRules(vec![ImpairmentRule::new(to, impairment.unwrap_or_default())])
             };
-            plan.add(label, link, edit)?;
+            plan.add(&control.daemon, label, link, edit)?;
         }
 
         senders.push((target.container.as_str(), to, is_for_all_links(target)));
@@ -116,7 +119,8 @@ fn without_repeats<T: Ord + Clone>(mut items: Vec<T>) -> Vec<T> {
     items
 }
 
-/// Removes a rule from each target that has destinations, and the impairment and all rules from each other target.
+/// Removes a rule from each target that has destinations, and the impairment and all rules from each other target. The settings of a
+/// lab's topology file stay, or apply again.
 ///
 /// # Errors
 /// Fails if no target is impaired. If only some are not, they get a warning, so that a cleanup still removes the others.
@@ -133,7 +137,7 @@ pub async fn remove(change: Change<'_>, targets: Vec<ImpairmentTarget>) -> Resul
         let links = &containers[target.container.as_str()];
         let to = stored_destinations(view, target.to.clone());
         let selected = if is_for_all_links(target) {
-            paths::with_rule(view, links, &to)
+            paths::with_rule(&control.daemon, view, links, &to)
         } else {
             vec![select(view, links, target, &to)?]
         };
@@ -149,7 +153,7 @@ pub async fn remove(change: Change<'_>, targets: Vec<ImpairmentTarget>) -> Resul
                     .push(format!("{label} is still down; to bring it up, run `vswitchctl link up {label}`"));
             }
             let edit = if to.is_empty() { Edit::Remove(direction) } else { Edit::RemoveRule(to) };
-            missing.extend(plan.add(label, link, edit).err());
+            missing.extend(plan.add(&control.daemon, label, link, edit).err());
         }
     }
 
@@ -162,14 +166,41 @@ pub async fn remove(change: Change<'_>, targets: Vec<ImpairmentTarget>) -> Resul
     Ok(Warned { warnings: without_repeats(warnings) })
 }
 
-/// [Adds](ImpairmentRule::add_to) rules to an interface: either all of them or none. A dry run only checks them.
+/// The query parameters of the routes that `lab up` uses.
+#[derive(Debug, Clone, Copy, Deserialize)]
+pub struct Options {
+    pub start_ms: Option<u64>,
+    /// Whether to check rules without setting them.
+    #[serde(default)]
+    dry_run: bool,
+    /// Whether settings of a topology file also remove the user's for the same traffic, except for a partition.
+    #[serde(default)]
+    replace: bool,
+}
+
+/// Sets the impairment that a topology file has for an interface.
+pub async fn set_of_lab(
+    change: Change<'_>,
+    container: &str,
+    link_name: &str,
+    asked: Impairment,
+    options: Options,
+) -> Result<Warned, Error> {
+    let control = change.control;
+    let loaded = load(control, asked, options.start_ms).await?;
+    let impairment = loaded.as_ref().map(|emulation| emulation.impairment);
+
+    let edit = Edit::SetInFile { to: Vec::new(), impairment, replaces: options.replace };
+    edit_link(change, container, link_name, vec![edit], loaded.as_slice(), false).await
+}
+
+/// [Adds](ImpairmentRule::add_to) rules to an interface: either all of them or none.
 pub async fn set_rules(
     change: Change<'_>,
     container: &str,
     link_name: &str,
     asked: Vec<ImpairmentRule>,
-    start_ms: Option<u64>,
-    is_dry_run: bool,
+    options: Options,
 ) -> Result<Warned, Error> {
     check_outbound(link_name)?;
     let control = change.control;
@@ -183,21 +214,49 @@ pub async fn set_rules(
         return Err(error(ErrorKind::Invalid, RuleError::TooManyRules.to_string()));
     }
 
+    let mut edits = Vec::new();
     let mut rules = Vec::new();
     let mut loaded = Vec::new();
-    for ImpairmentRule { to, impairment } in asked {
-        let emulation = load(control, impairment, start_ms).await?;
-        let impairment = emulation.as_ref().map(|emulation| emulation.impairment).unwrap_or_default();
-        let rule = ImpairmentRule::new(stored_destinations(view, to), impairment);
-        check_names(view, &link, &rule)?;
-        rules.push(rule);
+    for ImpairmentRule { to, impairment: asked } in asked {
+        let emulation = load(control, asked, options.start_ms).await?;
+        let impairment = emulation.as_ref().map(|emulation| emulation.impairment);
+        let rule = ImpairmentRule::new(stored_destinations(view, to), impairment.unwrap_or_default());
+        check_names(view, &link, &rule.to, emulation.as_ref())?;
         loaded.extend(emulation);
+
+        if asked.is_of_lab() && !rule.to.is_empty() {
+            edits.push(Edit::SetInFile { to: rule.to, impairment, replaces: options.replace });
+        } else {
+            rules.push(rule);
+        }
     }
 
+    edits.push(Edit::AddRules(rules));
+    edit_link(change, container, link_name, edits, &loaded, options.dry_run).await
+}
+
+/// Applies edits to one interface. `loaded` has their impairments.
+async fn edit_link(
+    change: Change<'_>,
+    container: &str,
+    link_name: &str,
+    edits: Vec<Edit>,
+    loaded: &[Emulation],
+    is_dry_run: bool,
+) -> Result<Warned, Error> {
+    let control = change.control;
+    let seen = control.snapshot();
+    let view = seen.view();
+    let links = Links::find(&control.daemon, view, container)?;
+    let link = links.get(view, link_name)?;
+
     let mut plan = Plan::default();
-    plan.add(format!("{container}:{link_name}"), &link, Edit::AddRules(rules))?;
+    for edit in edits {
+        plan.add(&control.daemon, format!("{container}:{link_name}"), link, edit)?;
+    }
     plan.check(view)?;
-    let warnings = step_warnings(control, &plan, &loaded);
+
+    let warnings = step_warnings(control, &plan, loaded);
     if !is_dry_run {
         edit::run(change, plan).await?;
     }
@@ -282,22 +341,55 @@ fn stored_destinations(view: View<'_>, mut to: Vec<Destination>) -> Vec<Destinat
     ImpairmentRule::new(to, Impairment::default()).to
 }
 
-fn check_names(view: View<'_>, link: &Link, rule: &ImpairmentRule) -> Result<(), Error> {
-    if is_removal(rule) {
-        return Ok(());
+/// Checks that the names among a rule's destinations mean something on a link. Without an emulation, the rule is being removed.
+fn check_names(
+    view: View<'_>,
+    link: &Link,
+    to: &[Destination],
+    emulation: Option<&Emulation>,
+) -> Result<(), Error> {
+    let Some(emulation) = emulation else { return Ok(()) };
+    let mut names = names(to);
+    let Some(network) = view.network(&link.network).filter(|network| network.pools.is_empty()) else {
+        return names.try_for_each(|name| check_name(view, link, name));
+    };
+
+    // The neighbor may be missing, because `lab up` connects the ends of a link in any order.
+    match names.next() {
+        Some(name) if !paths::takes_names(network, emulation) => Err(unknown_addresses(name)),
+        _ => Ok(()),
     }
-    rule.names().try_for_each(|name| check_name(view, link, name))
+}
+
+/// Checks that a rule on a wire or a bridge names one of its members, if it names any container.
+fn check_neighbors(view: View<'_>, link: &Link, to: &[Destination]) -> Result<(), Error> {
+    let is_neighbor =
+        |name| is_named_already(link, name) || paths::networks_of(view, name).contains(&link.network);
+    match names(to).next() {
+        Some(name) if !has_addresses(view, &link.network) && !names(to).any(is_neighbor) => {
+            Err(unknown_addresses(name))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn names(to: &[Destination]) -> impl Iterator<Item = &Name> {
+    to.iter().filter_map(Destination::name)
+}
+
+fn unknown_addresses(name: &Name) -> Error {
+    error(ErrorKind::Invalid, format!("vswitch does not know the addresses of {name} on this link; {ADVICE}"))
+}
+
+/// Whether one of a link's rules names a container, which may be stopped on another host.
+fn is_named_already(link: &Link, name: &Name) -> bool {
+    link.rules.iter().flat_map(ImpairmentRule::names).any(|known| known == name)
 }
 
 /// Checks that vswitch knows the addresses at which an interface reaches a container, or will know them once that container starts.
 fn check_name(view: View<'_>, link: &Link, name: &Name) -> Result<(), Error> {
-    // A container that one of the interface's rules already names may be stopped on another host.
-    if link.rules.iter().flat_map(ImpairmentRule::names).any(|known| known == name) {
+    if is_named_already(link, name) {
         return Ok(());
-    }
-    if !has_addresses(view, &link.network) {
-        let message = format!("vswitch does not know the addresses of {name} on this link; {ADVICE}");
-        return Err(error(ErrorKind::Invalid, message));
     }
 
     // `lab up` restores the rules of a node that it recreates, possibly before it has recreated their destinations.
@@ -306,11 +398,7 @@ fn check_name(view: View<'_>, link: &Link, name: &Name) -> Result<(), Error> {
         return Ok(());
     }
 
-    let local = view.local.containers().filter(|container| container.name == *name);
-    let local = local.flat_map(|container| &container.attachments).map(|attachment| &attachment.network);
-    let leased =
-        view.shared.leases().filter(|lease| lease.container_name == *name).map(|lease| &lease.network);
-    if !local.chain(leased).any(|network| has_addresses(view, network)) {
+    if !paths::networks_of(view, name).iter().any(|network| has_addresses(view, network)) {
         return Err(unknown_name(name));
     }
     Ok(())
@@ -364,8 +452,11 @@ fn step_warnings(control: &Control, plan: &Plan, loaded: &[Emulation]) -> Vec<St
 
 /// Returns a warning if a change lets further destinations through one of the interface's partitions.
 fn partition_warning(view: View<'_>, before: &Link, after: &Link) -> Option<String> {
-    let known = impairment_rules::partition_exceptions(view, before.impairment, &before.rules);
-    let all = impairment_rules::partition_exceptions(view, after.impairment, &after.rules);
+    let network = view.network(&before.network)?;
+    let [known, all] = [before, after].map(|link| {
+        let rules = LinkRules { container: &link.record, network, own: link.impairment, rules: &link.rules };
+        impairment_rules::partition_exceptions(view, rules)
+    });
     let new: Vec<Destination> = all.difference(&known).cloned().collect();
     if new.is_empty() {
         return None;

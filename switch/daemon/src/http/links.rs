@@ -7,7 +7,7 @@ use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::Response;
 use serde::Deserialize;
 use vswitch_proto::api::{Impaired, ImpairmentTarget, SetImpairments};
-use vswitch_proto::command::{Destination, IMPAIRMENT_FILE_BYTES_MAX, Impairment, ImpairmentRule};
+use vswitch_proto::command::{Destination, Direction, IMPAIRMENT_FILE_BYTES_MAX, Impairment, ImpairmentRule};
 use vswitch_proto::id::FileDigest;
 
 use super::failure::{Caller, Failure, Json, body, invalid, query, request_id};
@@ -24,18 +24,8 @@ struct Listing {
     /// They would also take a rule for the impairment of the whole interface.
     #[serde(default)]
     rules: bool,
-}
-
-#[derive(Deserialize)]
-struct Start {
-    start_ms: Option<u64>,
-}
-
-#[derive(Deserialize)]
-struct RuleOptions {
-    start_ms: Option<u64>,
     #[serde(default)]
-    dry_run: bool,
+    overridden: bool,
 }
 
 #[derive(Deserialize)]
@@ -44,10 +34,12 @@ struct Destinations {
 }
 
 pub async fn list(State(control): State<Control>, uri: Uri) -> Result<Answer<Vec<Impaired>>, Failure> {
-    let Listing { inbound, rules } = query(&uri)?;
+    let Listing { inbound, rules, overridden } = query(&uri)?;
     // This may block while a port is being changed.
     let mut rows = control.daemon.blocking(impairments).await;
-    rows.retain(|row| (inbound || !row.inbound) && (rules || row.to.is_empty()));
+    rows.retain(|row| {
+        (inbound || !row.inbound) && (rules || row.to.is_empty()) && (overridden || !row.overridden)
+    });
     Ok(Answer(rows))
 }
 
@@ -61,7 +53,9 @@ pub async fn upload(
         digest.parse().map_err(|_| invalid("a SHA-256 digest must be 64 hexadecimal digits"))?;
     control
         .daemon
-        .blocking(move |daemon| daemon.impairment_files.store(digest, &bytes, &daemon.snapshot().local))
+        .blocking(move |daemon| {
+            daemon.impairment_files.store(digest, &bytes, &daemon.snapshot().local, &daemon.overridden_netem)
+        })
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -73,7 +67,13 @@ pub async fn impair(
     headers: HeaderMap,
     Json(impairment): Json<Impairment>,
 ) -> Result<Response, Failure> {
-    let Start { start_ms } = query(&uri)?;
+    let options: impair::Options = query(&uri)?;
+    if impairment.is_of_lab() && Direction::split(&link_name).1 == Direction::Outbound {
+        let set = |change| impair::set_of_lab(change, &container, &link_name, impairment, options);
+        return Ok(warned(control.once(request_id(&headers)?, set).await?));
+    }
+
+    let start_ms = options.start_ms;
     let request = SetImpairments { targets: one_target(container, link_name, Vec::new()), impairment };
     Ok(warned(control.once(request_id(&headers)?, |change| impair::set(change, request, start_ms)).await?))
 }
@@ -105,8 +105,8 @@ pub async fn set_rules(
     headers: HeaderMap,
     Json(rules): Json<Vec<ImpairmentRule>>,
 ) -> Result<Response, Failure> {
-    let RuleOptions { start_ms, dry_run } = query(&uri)?;
-    let set = |change| impair::set_rules(change, &container, &link_name, rules, start_ms, dry_run);
+    let options = query(&uri)?;
+    let set = |change| impair::set_rules(change, &container, &link_name, rules, options);
     Ok(warned(control.once(request_id(&headers)?, set).await?))
 }
 

@@ -4,14 +4,16 @@ use std::collections::BTreeSet;
 
 use vswitch_dataplane::worker::RuleId;
 use vswitch_proto::api::{Impaired, ImpairmentStats};
-use vswitch_proto::command::{Attachment, Impairment, MeasuredRate, Percent, Time};
+use vswitch_proto::command::{Attachment, Impairment, ImpairmentRule, MeasuredRate, Percent, Time};
 use vswitch_proto::text::natural_key;
 
+use crate::endpoints::impair::layers::{self, Layers};
 use crate::endpoints::link::{Link, Links};
 use crate::host::interface::impairment;
 use crate::shared::impairment_files::limit_warning;
+use crate::shared::overridden_netem::Netem;
 use crate::shared::{Daemon, now_ms};
-use vswitch_state::{Snapshot, impairment_rules};
+use vswitch_state::{Snapshot, View, impairment_rules};
 
 /// Step to which measured percentages are rounded down, in parts per million. This gives two decimal places.
 const SHOWN_PPM: u64 = 100;
@@ -21,7 +23,9 @@ pub fn impairments(daemon: &Daemon) -> Vec<Impaired> {
     let seen = daemon.snapshot();
     let mut containers: BTreeSet<_> = seen.local.kept_rules().iter().map(|kept| kept.container).collect();
     for container in seen.local.containers() {
-        if container.attachments.iter().any(is_listed) {
+        let is_overridden =
+            |link: &Attachment| daemon.overridden_netem.get(&container.id, &link.network).is_some();
+        if container.attachments.iter().any(|link| is_listed(link) || is_overridden(link)) {
             containers.insert(*container.shown_id());
         }
     }
@@ -46,10 +50,11 @@ fn is_listed(link: &Attachment) -> bool {
 }
 
 /// Returns the rows of one interface: its outbound impairment, its rules and its inbound impairment. A link that is down is listed
-/// with its outbound direction.
+/// with its outbound direction. The topology file's settings come before the user's.
 fn describe(daemon: &Daemon, seen: &Snapshot, links: &Links, link: &Link) -> Option<Vec<Impaired>> {
-    let Link { network, impairment, inbound_impairment, rules, is_down, .. } = link;
-    if impairment.is_none() && inbound_impairment.is_none() && rules.is_empty() && !is_down {
+    let Link { network, inbound_impairment, rules, is_down, .. } = link;
+    let Layers { file, user } = Layers::of(link, layers::of_file(daemon, link));
+    if file == Netem::default() && user == Netem::default() && inbound_impairment.is_none() && !is_down {
         return None;
     }
 
@@ -62,7 +67,7 @@ fn describe(daemon: &Daemon, seen: &Snapshot, links: &Links, link: &Link) -> Opt
     let stats = interface.and_then(|interface| impairment::stats(daemon, interface.port)).unwrap_or_default();
     let time_ms = now_ms();
 
-    let row = |impairment: Impairment, stats: ImpairmentStats| {
+    let row = |impairment: Impairment, stats: ImpairmentStats, source: &str| {
         let failure = daemon.impairment_files.failure(&impairment);
         Impaired {
             container: links.name.clone(),
@@ -78,6 +83,8 @@ fn describe(daemon: &Daemon, seen: &Snapshot, links: &Links, link: &Link) -> Opt
             asked: asked(&impairment, *is_down),
             achieved: achieved(&impairment, &stats),
             file_lost: failure.is_some(),
+            source: source.into(),
+            overridden: false,
             warning: failure
                 .or_else(|| capped(daemon, &impairment, &stats, mtu))
                 .unwrap_or_else(|| overload(&stats)),
@@ -85,36 +92,61 @@ fn describe(daemon: &Daemon, seen: &Snapshot, links: &Links, link: &Link) -> Opt
             stats,
         }
     };
+    let overridden = |impairment| Impaired {
+        overridden: true,
+        ..row(impairment, ImpairmentStats::default(), Impaired::FILE)
+    };
 
     let mut rows = Vec::new();
-    if impairment.is_some() || *is_down {
-        rows.push(row(impairment.unwrap_or_default(), stats.outbound));
+    match (file.impairment, user.impairment) {
+        (Some(own), None) => rows.push(row(own, stats.outbound, Impaired::FILE)),
+        (None, None) if !is_down => {}
+        (of_file, own) => {
+            rows.extend(of_file.map(overridden));
+            rows.push(row(own.unwrap_or_default(), stats.outbound, Impaired::USER));
+        }
     }
 
-    let addresses = impairment_rules::addresses_by_name(seen.view(), rules);
-    for rule in rules {
-        let mut row = row(rule.impairment, stats.rules.get(&RuleId::of(rule)).copied().unwrap_or_default());
-        if row.warning.is_empty() && link.is_kept {
-            row.warning =
-                "the container is stopped or disconnected; the rule applies again when it is back".into();
-        }
-        if row.warning.is_empty()
-            && let Some(name) = rule.names().find(|name| !addresses.contains_key(name))
-        {
-            row.warning =
-                format!("no container named {name} is running; the rule applies to it when it starts");
+    let of_file = file.rules.iter().map(|rule| (rule, Impaired::FILE));
+    for (rule, source) in of_file.chain(user.rules.iter().map(|rule| (rule, Impaired::USER))) {
+        let mut row = if rules.contains(rule) {
+            row(rule.impairment, stats.rules.get(&RuleId::of(rule)).copied().unwrap_or_default(), source)
+        } else if source == Impaired::FILE {
+            overridden(rule.impairment)
+        } else {
+            row(rule.impairment, ImpairmentStats::default(), source)
+        };
+        if row.warning.is_empty() {
+            row.warning = rule_warning(seen.view(), link, rule).unwrap_or_default();
         }
         rows.push(Impaired { to: rule.to.clone(), ..row });
     }
 
     if let Some(impairment) = inbound_impairment {
-        rows.push(Impaired { inbound: true, ..row(*impairment, stats.inbound) });
+        rows.push(Impaired { inbound: true, ..row(*impairment, stats.inbound, Impaired::USER) });
     }
     Some(rows)
 }
 
+/// Returns a warning if a rule waits for its container, or for one that it names.
+fn rule_warning(view: View<'_>, link: &Link, rule: &ImpairmentRule) -> Option<String> {
+    if link.is_kept {
+        return Some(
+            "the container is stopped or disconnected; the rule applies again when it is back".into(),
+        );
+    }
+    if view.network(&link.network).is_some_and(|network| network.pools.is_empty()) {
+        return None;
+    }
+
+    let addresses = impairment_rules::addresses_by_name(view, std::slice::from_ref(rule));
+    let name = rule.names().find(|name| !addresses.contains_key(name))?;
+    Some(format!("no container named {name} is running; the rule applies to it when it starts"))
+}
+
 fn asked(impairment: &Impairment, is_down: bool) -> String {
     match impairment.to_string() {
+        settings if settings.is_empty() && !is_down => "none".into(),
         settings if !is_down => settings,
         settings if settings.is_empty() => "link down".into(),
         settings => format!("link down, {settings}"),

@@ -18,6 +18,7 @@ use vswitch_state::State;
 use vswitch_sys::lock;
 
 use super::error;
+use super::overridden_netem::OverriddenNetem;
 
 /// Time for which an uploaded file is kept although no impairment uses it. `lab up` uploads its files before it pulls images.
 const UNUSED_MAX: Duration = Duration::from_secs(3600);
@@ -49,7 +50,13 @@ impl ImpairmentFiles {
     }
 
     /// Stores an uploaded file durably, and removes the copies that are no longer needed. Blocks.
-    pub fn store(&self, digest: FileDigest, bytes: &[u8], state: &State) -> Result<(), Error> {
+    pub fn store(
+        &self,
+        digest: FileDigest,
+        bytes: &[u8],
+        state: &State,
+        overridden: &OverriddenNetem,
+    ) -> Result<(), Error> {
         if digest != digest_of(bytes) {
             return Err(error(
                 ErrorKind::Invalid,
@@ -60,7 +67,7 @@ impl ImpairmentFiles {
         let _writing = lock(&self.writing);
         let write = || {
             fs::create_dir_all(&self.directory)?;
-            self.remove_unused(state)?;
+            self.remove_unused(state, overridden)?;
             side_file::write(&self.directory, &digest.to_string(), bytes)?;
             // The directory itself may be new.
             self.directory.parent().map_or(Ok(()), side_file::sync_directory)
@@ -70,10 +77,11 @@ impl ImpairmentFiles {
         })
     }
 
-    fn remove_unused(&self, state: &State) -> io::Result<()> {
+    fn remove_unused(&self, state: &State, overridden: &OverriddenNetem) -> io::Result<()> {
         let links = state.containers().flat_map(|container| &container.attachments);
         let impairments = links.flat_map(|link| [link.impairment, link.inbound_impairment]).flatten();
         let impairments = impairments.chain(state.impairment_rules().map(|rule| rule.impairment));
+        let impairments = impairments.chain(overridden.impairments(state));
         let used: BTreeSet<FileDigest> =
             impairments.flat_map(|link| [link.schedule, link.trace]).flatten().collect();
 

@@ -28,6 +28,7 @@ use impairment_files::ImpairmentFiles;
 use keys::Keys;
 use launches::Launches;
 use overlay_subnets::OverlaySubnets;
+use overridden_netem::OverriddenNetem;
 use peers::Peers;
 use port_problems::PortProblems;
 use port_readings::PortReadings;
@@ -63,6 +64,7 @@ pub mod keys;
 pub mod launches;
 pub mod lease_file;
 pub mod overlay_subnets;
+pub mod overridden_netem;
 pub mod peers;
 pub mod port_problems;
 pub mod port_readings;
@@ -108,6 +110,7 @@ pub struct Daemon {
     pub docker_host: DockerHost,
     pub saved_udp_clients: SavedClients,
     pub impairment_files: ImpairmentFiles,
+    pub overridden_netem: OverriddenNetem,
     pub port_readings: PortReadings,
     pub restarts: Restarts,
     pub waits: Waits,
@@ -156,6 +159,7 @@ impl Daemon {
             docker_host: DockerHost::load(&config.data_dir, &state, shared.as_deref()),
             saved_udp_clients: SavedClients::load(&config.data_dir),
             impairment_files: ImpairmentFiles::new(&config.data_dir),
+            overridden_netem: OverriddenNetem::load(&config.data_dir),
             disk: Disk::new(&config.data_dir, Arc::clone(cluster.problems())),
             config,
             dataplane,

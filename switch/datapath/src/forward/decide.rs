@@ -276,10 +276,7 @@ fn isolated(tables: &Tables, frame: &Frame<'_>, entry: &EntryPoint<'_>) -> Verdi
     };
 
     if is_for_all && host_filter::admits(tables, network, frame) {
-        return match flood::cut_off(tables, frame, Some(*entry)) {
-            Some(cut_off) if cut_off.contains(&host) => Verdict::Drop(DropReason::ImpairLoss),
-            _ => Verdict::Port(host),
-        };
+        return Verdict::Port(host);
     }
 
     if network.location(destination) == Some(Location::Port(host)) {

@@ -5,12 +5,13 @@
 
 use std::net::IpAddr;
 
-use vswitch_proto::id::PortId;
+use vswitch_proto::command::ImpairmentRule;
+use vswitch_proto::id::{MacAddr, PortId};
 
 use super::host_filter;
 use crate::frame::Frame;
 use crate::link;
-use crate::tables::{EntryPoint, Overlay, Set, Side, Tables};
+use crate::tables::{EntryPoint, Location, Network, Overlay, Receivers, Side, Tables};
 
 /// Returns the ports that receive a flooded frame, in ascending order. These are all ports of the network except the ingress
 /// port. The host's own port is included only if the host may receive the frame.
@@ -34,30 +35,73 @@ pub fn ports<'t>(
     })
 }
 
-/// Returns the ports that must not get a copy of a frame, because a partition cuts its sender off from them. This applies only to IP
-/// multicast and broadcast. As with the rules themselves, ARP and neighbor discovery pass.
+/// Returns the receivers that a partition may cut off from a frame. This applies only to IP packets. As with the rules themselves, ARP and
+/// neighbor discovery pass. `has_cut` says whether a rule with a schedule loses every packet at the moment.
 #[inline]
-pub fn cut_off<'t>(
+pub fn cut_off<'t, F: Fn(&ImpairmentRule) -> bool>(
     tables: &'t Tables,
     frame: &Frame<'_>,
-    entry: Option<EntryPoint<'_>>,
-) -> Option<&'t Set<PortId>> {
+    entry: Option<EntryPoint<'t>>,
+    has_cut: F,
+) -> Option<Partition<'t, F>> {
     if tables.partitions.is_empty() {
         return None;
     }
-    cut_off_from(tables, frame, entry?.port()?)
+
+    let entry = entry?;
+    let receivers = cut_off_from(tables, frame, entry.port()?)?;
+    Some(Partition { network: entry.network, receivers, has_cut })
 }
 
 #[cold]
-fn cut_off_from<'t>(tables: &'t Tables, frame: &Frame<'_>, sender: PortId) -> Option<&'t Set<PortId>> {
+fn cut_off_from<'t>(tables: &'t Tables, frame: &Frame<'_>, sender: PortId) -> Option<&'t Receivers> {
     let cut_off = tables.partitions.get(&sender)?;
-    if !frame.ethernet().destination().is_multicast() {
+    if !cut_off.includes_unicast && !frame.ethernet().destination().is_multicast() {
         return None;
     }
 
     match link::destination(frame.bytes())? {
         IpAddr::V4(_) => Some(&cut_off.ipv4),
         IpAddr::V6(_) => Some(&cut_off.ipv6),
+    }
+}
+
+/// The effect of a sender's partitions on one frame.
+pub struct Partition<'t, F> {
+    network: &'t Network,
+    receivers: &'t Receivers,
+    has_cut: F,
+}
+
+impl<F: Fn(&ImpairmentRule) -> bool> Partition<'_, F> {
+    pub fn excludes_port(&self, port: PortId) -> bool {
+        self.receivers.ports.get(&port).is_some_and(|rule| self.is_active(rule))
+    }
+
+    pub fn excludes_remote(&self, mac: MacAddr) -> bool {
+        self.receivers.remotes.get(&mac).is_some_and(|rule| self.is_active(rule))
+    }
+
+    /// Whether another host must not flood the frame, because one of its endpoints is cut off. Each of its other endpoints then needs a
+    /// copy that is addressed to it. Such copies cannot reach a LAN, so the host that connects one always gets the frame itself.
+    pub fn excludes_host(&self, vtep: IpAddr) -> bool {
+        let Some(overlay) = &self.network.overlay else { return false };
+        if self.network.lan.as_ref().is_some_and(|lan| lan.location == Some(Location::Vtep(vtep))) {
+            return false;
+        }
+
+        let mut remotes = self.receivers.remotes.iter();
+        remotes.any(|(mac, rule)| overlay.remotes.get(mac) == Some(&vtep) && self.is_active(rule))
+    }
+
+    /// Returns the MAC addresses of all endpoints on another host.
+    pub fn endpoints_at(&self, vtep: IpAddr) -> impl Iterator<Item = MacAddr> {
+        let remotes = self.network.overlay.iter().flat_map(|overlay| &overlay.remotes);
+        remotes.filter(move |(_, at)| **at == vtep).map(|(mac, _)| *mac)
+    }
+
+    fn is_active(&self, rule: &ImpairmentRule) -> bool {
+        rule.impairment.is_partition() || (self.has_cut)(rule)
     }
 }
 

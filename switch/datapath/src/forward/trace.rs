@@ -89,16 +89,18 @@ pub fn trace<'t>(
     now: Instant,
 ) -> Trace<'t> {
     let decision = decide(tables, fdb, frame, ingress, now);
+    // The tables do not say where a schedule is at the moment.
+    let partition = flood::cut_off(tables, frame, decision.entry, |_| false);
+    let is_cut_off = |port| partition.as_ref().is_some_and(|partition| partition.excludes_port(port));
+
     let outcome = match (decision.verdict, decision.entry) {
         (Verdict::Drop(reason), _) => Outcome::Dropped(reason),
         (_, None) => Outcome::Dropped(DropReason::UnknownPort),
+        (Verdict::Port(to), _) if is_cut_off(to) => Outcome::Dropped(DropReason::ImpairLoss),
         (Verdict::Port(to), _) => Outcome::Delivered(to),
         (Verdict::Tunnel(vtep), _) => Outcome::Tunneled(vtep),
         (Verdict::Flood, entry) => {
-            let mut ports: Vec<PortId> = flood::ports(tables, frame, entry).collect();
-            if let Some(cut_off) = flood::cut_off(tables, frame, entry) {
-                ports.retain(|port| !cut_off.contains(port));
-            }
+            let ports = flood::ports(tables, frame, entry).filter(|port| !is_cut_off(*port)).collect();
             Outcome::Flooded { ports, vteps: flood::vteps(tables, frame, entry).collect() }
         }
         (Verdict::Neighbor(mac), _) => {

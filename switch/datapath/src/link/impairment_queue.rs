@@ -28,7 +28,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use vswitch_proto::api::ImpairmentStats;
-use vswitch_proto::command::{Impairment, Schedule, ScheduledSettings, Trace};
+use vswitch_proto::command::{Impairment, ImpairmentError, Schedule, ScheduledSettings, Trace};
 use vswitch_proto::wire::{ethernet, vnet_hdr};
 
 use super::chance::Chance;
@@ -94,6 +94,20 @@ impl Emulation {
             Some(schedule) => schedule.settings().find_map(|step| cap(step.impairment)),
             None => cap(self.impairment),
         }
+    }
+
+    /// Whether every frame is lost at this time.
+    pub fn loses_all_at(&self, time: Instant) -> bool {
+        Impairment { schedule: None, ..self.settings_at(time).0.impairment }.is_partition()
+    }
+
+    /// Whether the link either loses every frame or is not impaired, at all times.
+    pub fn only_cuts(&self) -> bool {
+        let Some(schedule) = &self.schedule else { return self.impairment.is_partition() };
+        schedule.settings().all(|step| {
+            let settings = Impairment { schedule: None, ..step.impairment };
+            settings.is_partition() || !step.is_stopped && settings.check() == Err(ImpairmentError::Nothing)
+        })
     }
 
     /// Returns the settings at a time, and the time of their next change.

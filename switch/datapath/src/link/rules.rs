@@ -20,6 +20,8 @@ const NEIGHBOR_DISCOVERY: RangeInclusive<u8> = 133..=137;
 pub struct ResolvedRule {
     pub rule: ImpairmentRule,
     pub prefixes: Vec<IpNet>,
+    /// Whether the rule names the other end of a wire. It then matches every IP packet, and is as specific as an address.
+    pub is_for_other_end: bool,
 }
 
 /// The rules of one interface. A lookup costs one hash for each distinct prefix length, regardless of the number of rules.
@@ -28,15 +30,20 @@ pub struct RuleTable {
     rules: Map<IpNet, usize>,
     /// The prefix lengths in use, shortest first.
     lengths: Vec<u8>,
+    /// The newest rule for the other end of a wire. Only newer rules for single addresses are then in `rules`.
+    other_end: Option<usize>,
 }
 
 impl RuleTable {
     pub fn new(rules: &[ResolvedRule]) -> RuleTable {
-        let mut table = RuleTable::default();
-        for (index, rule) in rules.iter().enumerate() {
+        let other_end = rules.iter().rposition(|rule| rule.is_for_other_end);
+        let mut table = RuleTable { other_end, ..RuleTable::default() };
+        for (index, rule) in rules.iter().enumerate().skip(other_end.unwrap_or(0)) {
             for prefix in &rule.prefixes {
-                table.rules.insert(*prefix, index);
-                table.lengths.push(prefix.prefix_len());
+                if other_end.is_none() || prefix.prefix_len() == prefix.max_prefix_len() {
+                    table.rules.insert(*prefix, index);
+                    table.lengths.push(prefix.prefix_len());
+                }
             }
         }
 
@@ -47,7 +54,7 @@ impl RuleTable {
 
     /// Returns the index of the rule for an Ethernet frame.
     pub fn find(&self, frame: &[u8]) -> Option<usize> {
-        if self.rules.is_empty() {
+        if self.rules.is_empty() && self.other_end.is_none() {
             return None;
         }
 
@@ -56,10 +63,11 @@ impl RuleTable {
 
     /// Returns the index of the rule for the packets to an address.
     pub fn find_address(&self, destination: IpAddr) -> Option<usize> {
-        self.lengths.iter().rev().find_map(|length| {
+        let found = self.lengths.iter().rev().find_map(|length| {
             let prefix = IpNet::new(destination, *length).ok()?.trunc();
             self.rules.get(&prefix).copied()
-        })
+        });
+        found.or(self.other_end)
     }
 }
 
@@ -115,6 +123,7 @@ mod tests {
         fn the_most_specific_and_then_the_newest_rule_wins(
             rules in prop::collection::vec(prop::collection::vec(prefixes(), 0..4), 0..12),
             to in addresses(),
+            other_end in 0..24_usize,
             kind in 128..140_u8,
             is_tagged: bool,
         ) {
@@ -122,12 +131,16 @@ mod tests {
             for (index, prefixes) in rules.iter().enumerate() {
                 matches.extend(prefixes.iter().filter(|prefix| prefix.contains(&to)).map(|prefix| (prefix.prefix_len(), index)));
             }
+            if other_end < rules.len() {
+                matches.push((IpNet::from(to).prefix_len(), other_end));
+            }
             if to.is_ipv6() && matches!(kind, 133..=137) {
                 matches.clear();
             }
 
             let rule = ImpairmentRule::new(Vec::new(), Impairment::default());
-            let rules: Vec<_> = rules.into_iter().map(|prefixes| ResolvedRule { rule: rule.clone(), prefixes }).collect();
+            let resolved = |(index, prefixes)| ResolvedRule { rule: rule.clone(), prefixes, is_for_other_end: index == other_end };
+            let rules: Vec<_> = rules.into_iter().enumerate().map(resolved).collect();
             let table = RuleTable::new(&rules);
             let mut frame = frame(to, kind, is_tagged);
             prop_assert_eq!(table.find(&frame), matches.iter().max().map(|(_, index)| *index));

@@ -5,16 +5,17 @@ use std::net::IpAddr;
 use std::sync::atomic::Ordering;
 
 use vswitch_datapath::budget::Cost;
+use vswitch_datapath::forward::flood::Partition;
 use vswitch_datapath::forward::{
     ClientRewrite, Decision, DropReason, EntryPoint, Forwarder, Ingress, Run, Verdict, flood, neighbor,
 };
 use vswitch_datapath::frame::Frame;
 use vswitch_datapath::gateway;
-use vswitch_datapath::tables::Set;
 use vswitch_gateway::Gateway;
 use vswitch_proto::api::{PortCounter, TrafficCounter};
+use vswitch_proto::command::ImpairmentRule;
 use vswitch_proto::command::options::IPV6_MTU_MIN;
-use vswitch_proto::id::PortId;
+use vswitch_proto::id::{MacAddr, PortId};
 use vswitch_proto::wire::vnet_hdr::{self, VnetHdr};
 
 use super::handoff::{Pushed, Stage};
@@ -158,12 +159,12 @@ impl<'a> Delivery<'a> {
             Verdict::Tunnel(vtep) => self.encapsulate(frame, entry, std::iter::once(vtep)),
             Verdict::Flood => {
                 tx.output.cells().traffic.add(TrafficCounter::FloodedFrames, 1);
-                let mut cost = Cost::default();
-                let ports = flood::ports(tx.tables, frame, entry);
-                match flood::cut_off(tx.tables, frame, entry) {
-                    None => ports.for_each(|to| cost += self.write(inbound, to)),
-                    Some(cut_off) => cost = self.flood_around(inbound, ports, cut_off),
+                if let Some(partition) = self.partition(inbound, entry) {
+                    return self.flood_around(inbound, entry, &partition);
                 }
+
+                let mut cost = Cost::default();
+                flood::ports(tx.tables, frame, entry).for_each(|to| cost += self.write(inbound, to));
                 cost + self.encapsulate(frame, entry, flood::vteps(tx.tables, frame, entry))
             }
             Verdict::Neighbor(mac) => {
@@ -269,22 +270,79 @@ impl<'a> Delivery<'a> {
         Some(fragments)
     }
 
-    /// Writes a frame to the ports that are not cut off from its sender, and counts a drop for each of the others.
-    #[cold]
-    fn flood_around(
+    /// Returns the effect that the sender's partitions have on a frame now, if they can have any.
+    #[inline]
+    pub(super) fn partition<'t>(
         &self,
         inbound: &Inbound<'_>,
-        ports: impl Iterator<Item = PortId>,
-        cut_off: &Set<PortId>,
+        entry: Option<EntryPoint<'t>>,
+    ) -> Option<Partition<'t, impl Fn(&ImpairmentRule) -> bool + use<'a, 't>>>
+    where
+        'a: 't,
+    {
+        let tx = self.tx;
+        let has_cut = move |rule: &ImpairmentRule| {
+            let sender = entry.and_then(|entry| tx.output.get(entry.port()?));
+            sender.is_some_and(|sender| sender.loses_all(rule, tx.now))
+        };
+        flood::cut_off(tx.tables, inbound.frame, entry, has_cut)
+    }
+
+    /// Floods a frame to the receivers that are not cut off from its sender, and counts a drop for each of the others.
+    #[cold]
+    fn flood_around(
+        &mut self,
+        inbound: &Inbound<'_>,
+        entry: Option<EntryPoint<'_>>,
+        partition: &Partition<'_, impl Fn(&ImpairmentRule) -> bool>,
     ) -> Cost {
+        let frame = inbound.frame;
+        let tables = self.tx.tables;
+
         let mut cost = Cost::default();
-        for to in ports {
-            if cut_off.contains(&to) {
+        for to in flood::ports(tables, frame, entry) {
+            if partition.excludes_port(to) {
                 cost += self.drop(inbound, DropReason::ImpairLoss);
             } else {
                 cost += self.write(inbound, to);
             }
         }
+
+        for vtep in flood::vteps(tables, frame, entry) {
+            if !partition.excludes_host(vtep) {
+                cost += self.encapsulate(frame, entry, std::iter::once(vtep));
+                continue;
+            }
+
+            for mac in partition.endpoints_at(vtep) {
+                if partition.excludes_remote(mac) {
+                    cost += self.drop(inbound, DropReason::ImpairLoss);
+                } else {
+                    cost += self.send_copy(inbound, entry, mac, vtep);
+                }
+            }
+        }
+        cost
+    }
+
+    /// Sends another host a copy of a frame that is addressed to one of its endpoints.
+    fn send_copy(
+        &mut self,
+        inbound: &Inbound<'_>,
+        entry: Option<EntryPoint<'_>>,
+        to: MacAddr,
+        vtep: IpAddr,
+    ) -> Cost {
+        let buffer = std::mem::take(&mut self.reply);
+        let raw = copy_frame(inbound.frame.vnet(), inbound.frame, buffer);
+        raw[vnet_hdr::HEADER_BYTES..][..to.0.len()].copy_from_slice(&to.0);
+
+        let cost = match Frame::parse(raw) {
+            Ok(copy) => self.encapsulate(&copy, entry, std::iter::once(vtep)),
+            Err(error) => self.drop(inbound, error.into()),
+        };
+
+        self.reply = buffer;
         cost
     }
 
@@ -302,11 +360,8 @@ impl<'a> Delivery<'a> {
         };
 
         let buffer = std::mem::take(&mut self.reply);
-        let raw = &mut buffer[..vnet_hdr::HEADER_BYTES + inbound.frame.bytes().len()];
-        let (header, bytes) = raw.split_at_mut(vnet_hdr::HEADER_BYTES);
-        header.copy_from_slice(&vnet.to_bytes());
-        bytes.copy_from_slice(inbound.frame.bytes());
-        rewrite.apply(bytes, vnet.needs_csum());
+        let raw = copy_frame(&vnet, inbound.frame, buffer);
+        rewrite.apply(&mut raw[vnet_hdr::HEADER_BYTES..], vnet.needs_csum());
 
         let cost = match Frame::parse(raw) {
             Ok(frame) => {
@@ -410,4 +465,13 @@ impl<'a> Delivery<'a> {
         self.tx.output.sample_drop(reason, place, inbound.frame.bytes());
         Cost::default()
     }
+}
+
+/// Writes a virtio-net header and a frame to the start of a buffer, and returns that part.
+fn copy_frame<'b>(vnet: &VnetHdr, frame: &Frame<'_>, buffer: &'b mut [u8]) -> &'b mut [u8] {
+    let raw = &mut buffer[..vnet_hdr::HEADER_BYTES + frame.bytes().len()];
+    let (header, bytes) = raw.split_at_mut(vnet_hdr::HEADER_BYTES);
+    header.copy_from_slice(&vnet.to_bytes());
+    bytes.copy_from_slice(frame.bytes());
+    raw
 }

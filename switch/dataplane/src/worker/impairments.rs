@@ -19,6 +19,7 @@ use vswitch_datapath::tables::Map;
 use vswitch_proto::api::ImpairmentStats;
 use vswitch_proto::command::{Direction, Impairment};
 use vswitch_proto::id::PortId;
+use vswitch_sys::lock;
 
 use super::inbound_frames::{Frames, Inbox};
 use super::port_config::{PortImpairments, RuleId};
@@ -123,6 +124,7 @@ impl Impairments {
     /// Replaces the impairments of a port. A queue that is no longer impaired stays until its frames are released.
     pub(super) fn set(&mut self, port: PortId, link: &Arc<PortLink>, new: PortImpairments) {
         let PortImpairments { mut outbound, inbound, rules, table, tap_drops } = new;
+        lock(&link.rules).clone_from(&rules);
         let mut old: BTreeMap<RuleId, Key> =
             self.rules.remove(&port).unwrap_or_default().queues.into_iter().collect();
 

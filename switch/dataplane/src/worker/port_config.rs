@@ -42,4 +42,8 @@ impl RuleId {
     pub fn of(rule: &ImpairmentRule) -> RuleId {
         RuleId { to: rule.to.clone(), is_partition: rule.impairment.is_partition() }
     }
+
+    pub(super) fn is_of(&self, rule: &ImpairmentRule) -> bool {
+        self.to == rule.to && self.is_partition == rule.impairment.is_partition()
+    }
 }

@@ -3,18 +3,19 @@
 use std::io::{self, IoSlice};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 use vswitch_datapath::forward::DropReason;
 use vswitch_datapath::held_acks::{HeldAcks, Segment};
-use vswitch_datapath::link::LinkSettings;
-use vswitch_proto::command::Direction;
+use vswitch_datapath::link::{Emulation, LinkSettings};
+use vswitch_proto::command::{Direction, ImpairmentRule};
 use vswitch_sys::lock;
 
 use super::device::Device;
 use super::handoff::Handoff;
 use super::inbound_frames::Inbox;
 use super::meter::Meter;
-use super::port_config::PortConfig;
+use super::port_config::{PortConfig, RuleId};
 use super::raw_frame::{RawFrame, beginning};
 use crate::counters::PortCells;
 
@@ -39,6 +40,8 @@ pub(super) struct PortLink {
     complete_checksums: bool,
     /// Whether the kernel splits GSO frames and completes their checksums on the way to the container.
     pub(super) splits_in_kernel: AtomicBool,
+    /// The port's rules, whose schedules can begin and end partitions.
+    pub(super) rules: Mutex<Vec<(RuleId, Emulation)>>,
 }
 
 /// One of the queues from which a port's frames are read.
@@ -87,6 +90,7 @@ impl PortLink {
             is_down: AtomicBool::default(),
             complete_checksums: config.complete_checksums,
             splits_in_kernel: AtomicBool::default(),
+            rules: Mutex::default(),
         };
 
         link.set(&config.link);
@@ -104,6 +108,11 @@ impl PortLink {
     /// Whether the port has frames that its owner has not seen yet.
     pub(super) fn has_unread_frames(&self) -> bool {
         (0..self.queues.len()).any(|queue| self.device.has_unread_frames(queue)) || !self.handoff.is_empty()
+    }
+
+    /// Whether one of the port's rules loses every packet at this time.
+    pub(super) fn loses_all(&self, rule: &ImpairmentRule, now: Instant) -> bool {
+        lock(&self.rules).iter().any(|(id, emulation)| id.is_of(rule) && emulation.loses_all_at(now))
     }
 
     pub(super) fn is_impaired(&self) -> bool {

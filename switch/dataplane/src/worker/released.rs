@@ -76,7 +76,15 @@ impl ReleasedInput<'_> {
         }
         self.flush();
 
-        let decision = self.delivery.decide(frame, inbound.ingress);
+        let mut decision = self.delivery.decide(frame, inbound.ingress);
+        // All frames of a port with rules pass through here, so other ports need no such check.
+        if let Verdict::Port(to) = decision.verdict
+            && let Some(partition) = self.delivery.partition(inbound, decision.entry)
+            && partition.excludes_port(to)
+        {
+            decision.verdict = Verdict::Drop(DropReason::ImpairLoss);
+        }
+
         if let Verdict::Port(to) = decision.verdict
             && decision.rewrite.is_none()
             && self.begin(to, frame)

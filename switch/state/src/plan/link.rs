@@ -6,6 +6,7 @@ use vswitch_proto::command::{Attachment, NetworkKind, Rate};
 use vswitch_proto::id::{ContainerId, NetworkId, PortId};
 
 use super::{Action, View};
+use crate::impairment_rules::LinkRules;
 use crate::{Container, Endpoint, Network, impairment_rules};
 use vswitch_datapath::link::{LinkSettings, Rates};
 
@@ -26,13 +27,12 @@ fn rate_limit(network: &Network, own: Option<Rate>) -> Option<Rate> {
 /// Returns the settings of the link between a container and a network.
 pub fn link_settings(view: View<'_>, network: &Network, container: &ContainerId) -> LinkSettings {
     let attachment = view.local.container(container).and_then(|container| container.attachment(&network.id));
+    let own = attachment.and_then(|attachment| attachment.impairment);
+    let rules = attachment.map_or(&[][..], |attachment| &attachment.impairment_rules);
     LinkSettings {
         rates: rates(network, attachment),
-        impairment: attachment.and_then(|attachment| attachment.impairment),
-        rules: impairment_rules::resolve(
-            view,
-            attachment.map_or(&[], |attachment| &attachment.impairment_rules),
-        ),
+        impairment: own,
+        rules: impairment_rules::resolve(view, LinkRules { container, network, own, rules }),
         inbound_impairment: attachment.and_then(|attachment| attachment.inbound_impairment),
         receives_impaired_packets: network.kind == NetworkKind::Wire
             && !network.has_checksum_offload()

@@ -4,32 +4,40 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_proto::command::{
-    Command, Destination, Direction, Impairment, ImpairmentRule, list_destinations,
+    Command, Destination, Direction, Impairment, ImpairmentRule, RuleError, list_destinations,
 };
 use vswitch_proto::id::{ContainerId, NetworkId};
 use vswitch_state::{Rejected, View};
 
+use super::layers::{self, Layers};
 use crate::control::change::{Change, in_turn};
 use crate::control::commit::{commit, compact, record};
 use crate::control::order::Subject;
 use crate::endpoints::link::{Link, Links, just_disconnected};
-use crate::shared::{error, random_request_id, rejected};
+use crate::shared::overridden_netem::Netem;
+use crate::shared::{Daemon, error, random_request_id, rejected};
 
 #[derive(Debug, Clone)]
 pub enum Edit {
     Set(Direction, Option<Impairment>),
-    /// Removes the impairment of one direction, together with its rules.
+    /// Removes the user's impairment of one direction, together with the user's rules.
     Remove(Direction),
     AddRules(Vec<ImpairmentRule>),
-    /// Removes the newest rule with exactly these destinations.
+    /// Removes the user's newest rule with exactly these destinations.
     RemoveRule(Vec<Destination>),
+    /// See [`Layers::set_in_file`].
+    SetInFile {
+        to: Vec<Destination>,
+        impairment: Option<Impairment>,
+        replaces: bool,
+    },
 }
 
 impl Edit {
     fn direction(&self) -> Direction {
         match self {
             Edit::Set(direction, _) | Edit::Remove(direction) => *direction,
-            Edit::AddRules(_) | Edit::RemoveRule(_) => Direction::Outbound,
+            Edit::AddRules(_) | Edit::RemoveRule(_) | Edit::SetInFile { .. } => Direction::Outbound,
         }
     }
 
@@ -45,40 +53,63 @@ impl Edit {
         }
     }
 
-    /// `label` is the link in messages.
-    fn apply(&self, label: &str, link: &mut Link) -> Result<(), Error> {
+    /// `label` is the link in messages, and `file` has the settings of its topology file.
+    fn apply(&self, label: &str, link: &mut Link, file: &mut Netem) -> Result<(), Error> {
         let missing =
             |what: &str| error(ErrorKind::NotFound, format!("{label} {what}; see: vswitchctl impair ls"));
+        let invalid = |mistake: RuleError| error(ErrorKind::Invalid, format!("{label}: {mistake}"));
 
         match self {
             Edit::Set(Direction::Outbound, impairment) => link.impairment = *impairment,
             Edit::Set(Direction::Inbound, impairment) => link.inbound_impairment = *impairment,
             Edit::Remove(Direction::Outbound) => {
                 // A link that is down is listed among the impaired ones, so it must be accepted here.
-                if link.impairment.is_none() && link.rules.is_empty() && !link.is_down {
-                    return Err(missing("is not impaired"));
+                if link.impairment == file.impairment && link.rules == file.rules && !link.is_down {
+                    return Err(match (&file.impairment, file.rules.first()) {
+                        (Some(_), _) => only_in_file(label, &[]),
+                        (None, Some(rule)) => only_in_file(label, &rule.to),
+                        (None, None) => missing("is not impaired"),
+                    });
                 }
-                link.impairment = None;
-                link.rules.clear();
+                link.impairment = file.impairment;
+                link.rules.clone_from(&file.rules);
             }
             Edit::Remove(Direction::Inbound) => {
                 link.inbound_impairment.take().ok_or_else(|| missing("is not impaired"))?;
             }
             Edit::AddRules(rules) => {
-                for rule in rules {
-                    let added = rule.clone().add_to(&mut link.rules);
-                    added.map_err(|mistake| error(ErrorKind::Invalid, format!("{label}: {mistake}")))?;
-                }
+                rules.iter().try_for_each(|rule| rule.clone().add_to(&mut link.rules)).map_err(invalid)?;
             }
             Edit::RemoveRule(to) => {
-                let newest = link.rules.iter().rposition(|rule| rule.to == *to);
-                let newest =
-                    newest.ok_or_else(|| missing(&format!("has no rule to {}", list_destinations(to))))?;
-                link.rules.remove(newest);
+                let mut layers = Layers::of(link, file.clone());
+                let Some(newest) = layers.user.rules.iter().rposition(|rule| rule.to == *to) else {
+                    if file.rules.iter().any(|rule| rule.to == *to) {
+                        return Err(only_in_file(label, to));
+                    }
+                    return Err(missing(&format!("has no rule to {}", list_destinations(to))));
+                };
+                layers.user.rules.remove(newest);
+                layers.apply(link).map_err(invalid)?;
+            }
+            Edit::SetInFile { to, impairment, replaces } => {
+                let mut layers = Layers::of(link, file.clone());
+                layers.set_in_file(to, *impairment, *replaces);
+                layers.apply(link).map_err(invalid)?;
+                *file = layers.file;
             }
         }
         Ok(())
     }
+}
+
+/// Refuses to remove settings that come from the topology file.
+fn only_in_file(label: &str, to: &[Destination]) -> Error {
+    let rule = if to.is_empty() { String::new() } else { format!(" --to {}", list_destinations(to)) };
+    let message = format!(
+        "{label} has no such impairment except that of its topology file; to turn that off, run `vswitchctl impair set \
+         {label}{rule} --delay 0ms`"
+    );
+    error(ErrorKind::NotFound, message)
 }
 
 /// The change of one direction of a link.
@@ -89,22 +120,49 @@ pub struct Step {
     pub edits: Vec<Edit>,
     pub before: Link,
     pub after: Link,
+    /// The settings of the link's topology file before and after the step.
+    file_before: Netem,
+    file_after: Netem,
 }
 
 impl Step {
     fn add(&mut self, label: &str, edit: Edit) -> Result<(), Error> {
-        edit.apply(label, &mut self.after)?;
+        edit.apply(label, &mut self.after, &mut self.file_after)?;
         self.edits.retain(|earlier| !edit.replaces(earlier));
         self.edits.push(edit);
         Ok(())
     }
 
     /// Applies the edits again, to the link as it is now.
-    fn refresh(&mut self, view: View<'_>) -> Result<(), Error> {
+    fn refresh(&mut self, daemon: &Daemon, view: View<'_>) -> Result<(), Error> {
         self.before = self.before.current(view.local).ok_or_else(just_disconnected)?;
         self.after = self.before.clone();
-        self.edits.iter().try_for_each(|edit| edit.apply(&self.label, &mut self.after))?;
+        self.file_before = layers::of_file(daemon, &self.before);
+        self.file_after = self.file_before.clone();
+
+        for edit in &self.edits {
+            edit.apply(&self.label, &mut self.after, &mut self.file_after)?;
+        }
         self.check_interface(view)
+    }
+
+    /// Stores the topology file's settings, unless the state has all of them after this step. If it has, removes the stored ones.
+    fn store_file(&self, daemon: &Daemon, file: &Netem) -> Result<(), Error> {
+        if self.direction == Direction::Inbound {
+            return Ok(());
+        }
+
+        let overridden = Some(file).filter(|_| self.overrides_file());
+        daemon.overridden_netem.set(
+            &daemon.snapshot().local,
+            self.after.record,
+            self.after.network,
+            overridden,
+        )
+    }
+
+    fn overrides_file(&self) -> bool {
+        layers::in_state(&self.after) != self.file_after
     }
 
     /// Checks that the link has an interface that can be impaired.
@@ -162,17 +220,27 @@ impl Plan {
     ///
     /// # Errors
     /// Fails if a removal finds nothing to remove, which leaves the plan as it was. After any other error, discard the plan.
-    pub fn add(&mut self, label: String, link: &Link, edit: Edit) -> Result<(), Error> {
+    pub fn add(&mut self, daemon: &Daemon, label: String, link: &Link, edit: Edit) -> Result<(), Error> {
         let direction = edit.direction();
         let key = (link.record, link.network, direction);
         if let Some(index) = self.indexes.get(&key) {
             return self.steps[*index].add(&label, edit);
         }
 
-        let mut after = link.clone();
-        edit.apply(&label, &mut after)?;
+        let file = layers::of_file(daemon, link);
+        let mut step = Step {
+            label: label.clone(),
+            direction,
+            edits: Vec::new(),
+            before: link.clone(),
+            after: link.clone(),
+            file_before: file.clone(),
+            file_after: file,
+        };
+        step.add(&label, edit)?;
+
         self.indexes.insert(key, self.steps.len());
-        self.steps.push(Step { label, direction, edits: vec![edit], before: link.clone(), after });
+        self.steps.push(step);
         Ok(())
     }
 
@@ -202,7 +270,12 @@ pub async fn run(change: Change<'_>, plan: Plan) -> Result<(), Error> {
         }
 
         let seen = control.snapshot();
-        steps.iter_mut().try_for_each(|step| step.refresh(seen.view()))?;
+        steps.iter_mut().try_for_each(|step| step.refresh(&control.daemon, seen.view()))?;
+        // The file's settings must be safe before they leave the state.
+        for step in steps.iter().filter(|step| step.overrides_file()) {
+            step.store_file(&control.daemon, &step.file_before)?;
+        }
+
         // Kept rules are gone once they are removed, so that step cannot be undone and comes last.
         steps.sort_by_key(|step| step.before.is_kept);
 
@@ -228,6 +301,14 @@ pub async fn run(change: Change<'_>, plan: Plan) -> Result<(), Error> {
         // After a downgrade, version 0.6.0 would reject these commands in the log, and the rules would return.
         if steps.iter().any(|step| step.before.is_kept) {
             compact(control).await;
+        }
+
+        // An entry that is no longer needed is harmless while it is correct, so a full disk need not fail the request.
+        for step in &steps {
+            let stored = step.store_file(&control.daemon, &step.file_after);
+            if step.file_after != step.file_before {
+                stored?;
+            }
         }
         Ok(())
     })

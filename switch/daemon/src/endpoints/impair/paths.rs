@@ -6,17 +6,19 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
+use vswitch_datapath::link::Emulation;
 use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_proto::command::{
-    Destination, Direction, Impairment, ImpairmentRule, NetworkKind, list_destinations,
+    Destination, Direction, Driver, Impairment, ImpairmentRule, NetworkKind, list_destinations,
 };
-use vswitch_proto::id::{Name, NetworkId};
-use vswitch_state::impairment_rules::{addresses_by_name, name_in_rules};
+use vswitch_proto::id::{ContainerId, Name, NetworkId};
+use vswitch_state::impairment_rules::{addresses_by_name, name_in_rules, names_of_lease};
 use vswitch_state::{Network, View};
 
+use super::layers::{self, Layers};
 use super::{Selected, unknown_name};
 use crate::endpoints::link::{ENGINE_BRIDGE, Link, Links, is_engine_node};
-use crate::shared::error;
+use crate::shared::{Daemon, error};
 
 /// The prefixes of all multicast groups. A rule for them spares neighbor discovery, as every rule does.
 const MULTICAST: [IpNet; 2] = [
@@ -39,13 +41,17 @@ fn peers<'a>(view: View<'_>, sender: &Links, to: &'a [Destination]) -> Vec<Peer<
             continue;
         }
 
-        let local = view.local.containers().filter(|container| name_in_rules(container) == name.as_str());
-        let local = local.flat_map(|container| &container.attachments).map(|attachment| attachment.network);
-        let remote =
-            view.shared.leases().filter(|lease| lease.node != view.me && lease.container_name == *name);
-        peers.push(Peer { name, networks: local.chain(remote.map(|lease| lease.network)).collect() });
+        peers.push(Peer { name, networks: networks_of(view, name) });
     }
     peers
+}
+
+/// Returns the networks that the container with a name is connected to, on any node.
+pub fn networks_of(view: View<'_>, name: &Name) -> BTreeSet<NetworkId> {
+    let local = view.local.containers().filter(|container| name_in_rules(container) == name.as_str());
+    let local = local.flat_map(|container| &container.attachments).map(|attachment| attachment.network);
+    let leases = view.shared.leases().filter(|lease| names_of_lease(lease).any(|own| own == name.as_str()));
+    local.chain(leases.filter(|lease| lease.node != view.me).map(|lease| lease.network)).collect()
 }
 
 /// Returns the links that have an interface of vswitch, or get one when the container starts.
@@ -60,22 +66,22 @@ fn has_names(network: &Network) -> bool {
     !network.pools.is_empty()
 }
 
-/// Returns the destinations that mean something on a link.
-fn destinations_on(view: View<'_>, link: &Link, to: &[Destination]) -> Vec<Destination> {
-    let mut to = to.to_vec();
-    if view.network(&link.network).is_some_and(|network| !has_names(network)) {
-        to.retain(|destination| matches!(destination, Destination::Prefix(_)));
-    }
-    to
+/// Whether a rule can name the other members of a network without addresses. On a wire, it then matches every IP packet. On a bridge within
+/// this host, it can only cut off their ports.
+pub fn takes_names(network: &Network, emulation: &Emulation) -> bool {
+    network.kind == NetworkKind::Wire || is_local_bridge(network) && emulation.only_cuts()
 }
 
-fn selected<'a>(view: View<'_>, sender: &Links, link: &'a Link, to: &[Destination]) -> Selected<'a> {
-    Selected {
-        label: sender.label(view, link),
-        link,
-        direction: Direction::Outbound,
-        to: destinations_on(view, link, to),
-    }
+fn is_local_bridge(network: &Network) -> bool {
+    network.kind == NetworkKind::Unaddressed && network.driver == Driver::Bridge
+}
+
+fn without_names(to: &[Destination]) -> Vec<Destination> {
+    to.iter().filter(|destination| matches!(destination, Destination::Prefix(_))).cloned().collect()
+}
+
+fn selected<'a>(view: View<'_>, sender: &Links, link: &'a Link, to: Vec<Destination>) -> Selected<'a> {
+    Selected { label: sender.label(view, link), link, direction: Direction::Outbound, to }
 }
 
 /// Selects the links that get a rule without an interface: those in a network with one of the named containers, and those that have
@@ -87,30 +93,35 @@ pub fn to_cover<'a>(
     view: View<'a>,
     sender: &'a Links,
     to: &[Destination],
-    impairment: &Impairment,
+    emulation: &Emulation,
 ) -> Result<Vec<Selected<'a>>, Error> {
     let peers = peers(view, sender, to);
-    let has_prefix = to.iter().any(|destination| matches!(destination, Destination::Prefix(_)));
+    let prefixes = without_names(to);
 
     let mut links = Vec::new();
     let mut covered = BTreeSet::new();
     for (link, network) in usable(view, sender) {
-        let mut is_wanted = has_prefix || link.rules.iter().any(|rule| rule.to == to);
-        if has_names(network) {
-            for peer in &peers {
-                if is_awaited(link, peer) || peer.networks.contains(&network.id) {
-                    covered.insert(peer.name);
-                    is_wanted = true;
-                }
+        let applies = has_names(network) || takes_names(network, emulation);
+        let mut is_named = applies && link.rules.iter().any(|rule| rule.to == to);
+        for peer in &peers {
+            if applies && (is_awaited(link, peer) || peer.networks.contains(&network.id)) {
+                covered.insert(peer.name);
+                is_named = true;
             }
         }
-        if is_wanted {
-            links.push(selected(view, sender, link, to));
+
+        if is_named || has_names(network) && !prefixes.is_empty() {
+            links.push(selected(view, sender, link, to.to_vec()));
+        } else if !prefixes.is_empty() {
+            links.push(selected(view, sender, link, prefixes.clone()));
         }
     }
 
-    if let Some(peer) = peers.iter().find(|peer| !covered.contains(peer.name)) {
-        return Err(not_covered(view, sender, peer, impairment));
+    for peer in &peers {
+        if !covered.contains(peer.name) {
+            return Err(not_covered(view, sender, peer, &emulation.impairment));
+        }
+        check_links(view, sender, peer, emulation)?;
     }
     if links.is_empty() {
         let mut message = format!("{} has no interface that leads to {}", sender.name, list_destinations(to));
@@ -120,6 +131,45 @@ pub fn to_cover<'a>(
         return Err(error(ErrorKind::Invalid, message));
     }
     Ok(links)
+}
+
+/// Checks that a rule without an interface does not leave the direct path to a peer untouched, or all paths through wires and lab links.
+fn check_links(view: View<'_>, sender: &Links, peer: &Peer<'_>, emulation: &Emulation) -> Result<(), Error> {
+    let impairment = &emulation.impairment;
+    let is_direct = |network: &Network| peer.networks.contains(&network.id);
+    let is_covered = |network: &Network| is_direct(network) && takes_names(network, emulation);
+
+    let mut links = links_toward(view, sender, peer, true);
+    let has_covered = links.iter().any(|(_, network)| is_covered(network));
+    let is_evaded = has_covered && impairment.is_partition() && share_engine_bridge(view, sender, peer);
+    if !is_evaded {
+        // Beside a direct path, one through routers gets only a warning, because it may not be in use.
+        links.retain(|(_, network)| !is_covered(network) && (is_direct(network) || !has_covered));
+        links.retain(|(link, network)| !is_blocked(view, link, network, peer));
+    }
+    if links.is_empty() {
+        return Ok(());
+    }
+
+    let mut parts =
+        vec![format!("the rule would not cover every path from {} to {}", sender.name, peer.name)];
+    parts.extend(is_evaded.then(|| ENGINE_BRIDGE.into()));
+    parts.extend(
+        links.iter().map(|(link, network)| link_advice(view, sender, link, network, peer, impairment)),
+    );
+    for (link, network) in
+        usable(view, sender).filter(|(_, network)| has_names(network) && is_direct(network))
+    {
+        parts.push(format!("to cover network {}, name {}", network.name, sender.label(view, link)));
+    }
+    Err(error(ErrorKind::Invalid, parts.join("; ")))
+}
+
+/// Whether both containers are lab nodes with an image on this host.
+fn share_engine_bridge(view: View<'_>, sender: &Links, peer: &Peer<'_>) -> bool {
+    let mut named =
+        view.local.containers().filter(|container| name_in_rules(container) == peer.name.as_str());
+    is_engine_node(view.local, &sender.id) && named.any(|container| is_engine_node(view.local, &container.id))
 }
 
 /// Whether a peer is in no network, but one of the link's rules already names it. Such a container may be stopped.
@@ -151,8 +201,20 @@ fn not_covered(view: View<'_>, sender: &Links, peer: &Peer<'_>, impairment: &Imp
 
 /// Selects the links that have a rule with these destinations. If some of the rules are partitions, it selects only those, so that
 /// healing a partition does not remove a delay on another link.
-pub fn with_rule<'a>(view: View<'_>, sender: &'a Links, to: &[Destination]) -> Vec<Selected<'a>> {
-    let mut links = all_with_rule(view, sender, to);
+pub fn with_rule<'a>(
+    daemon: &Daemon,
+    view: View<'_>,
+    sender: &'a Links,
+    to: &[Destination],
+) -> Vec<Selected<'a>> {
+    let mut links = Vec::new();
+    for link in &sender.all {
+        // This includes a rule of the topology file that the user has turned off.
+        let Layers { file, user } = Layers::of(link, layers::of_file(daemon, link));
+        let stored = stored_as(view, link, &[file.rules, user.rules].concat(), to);
+        links.extend(stored.map(|to| selected(view, sender, link, to)));
+    }
+
     if links.iter().any(is_partition) {
         links.retain(is_partition);
     }
@@ -167,24 +229,62 @@ fn is_partition(one: &Selected<'_>) -> bool {
 
 /// Selects all links that have a rule with these destinations.
 pub fn all_with_rule<'a>(view: View<'_>, sender: &'a Links, to: &[Destination]) -> Vec<Selected<'a>> {
-    let links = sender.all.iter().map(|link| selected(view, sender, link, to));
-    links.filter(|one| one.link.rules.iter().any(|rule| rule.to == one.to)).collect()
+    let select = |link: &'a Link| Some(selected(view, sender, link, stored_as(view, link, &link.rules, to)?));
+    sender.all.iter().filter_map(select).collect()
 }
 
-/// Returns the wires and lab links that the sender shares with a peer. With `may_be_routed`, it returns all of the sender's if the
-/// peer has one too, because routers may connect them.
+/// Returns the destinations with which a rule is among `rules`, if it is. It lacks the names on a link where they mean nothing.
+fn stored_as(
+    view: View<'_>,
+    link: &Link,
+    rules: &[ImpairmentRule],
+    to: &[Destination],
+) -> Option<Vec<Destination>> {
+    let mut forms = vec![to.to_vec()];
+    if view.network(&link.network).is_some_and(|network| !has_names(network)) {
+        forms.push(without_names(to));
+    }
+    forms.into_iter().find(|form| rules.iter().any(|rule| rule.to == *form))
+}
+
+/// Returns the wires and lab links that the sender shares with a peer. With `may_be_routed`, it also returns those that lead to the peer
+/// through other containers.
 fn links_toward<'a>(
     view: View<'a>,
     sender: &'a Links,
     peer: &Peer<'_>,
     may_be_routed: bool,
 ) -> Vec<(&'a Link, &'a Network)> {
-    let mut networks = peer.networks.iter().filter_map(|id| view.network(id));
-    let is_routed =
-        may_be_routed && networks.any(|network| network.has_own_interfaces() && !has_names(network));
+    let mut leading = peer.networks.clone();
+    if may_be_routed {
+        leading.extend(linked_networks(view, &sender.id, peer));
+    }
+    usable(view, sender).filter(|(_, network)| !has_names(network) && leading.contains(&network.id)).collect()
+}
 
-    let links = usable(view, sender).filter(|(_, network)| !has_names(network));
-    links.filter(|(_, network)| is_routed || peer.networks.contains(&network.id)).collect()
+/// Returns the wires and lab links from which a peer can be reached over others, without passing through `sender`.
+fn linked_networks(view: View<'_>, sender: &ContainerId, peer: &Peer<'_>) -> BTreeSet<NetworkId> {
+    let is_link = |id: &NetworkId| {
+        view.network(id).is_some_and(|found| found.has_own_interfaces() && !has_names(found))
+    };
+
+    // Other hosts have links that this one cannot see, so all their containers count as one router.
+    let leases = || view.shared.leases().filter(|lease| lease.node != view.me);
+    let remote: BTreeSet<NetworkId> = leases().map(|lease| lease.network).filter(is_link).collect();
+
+    let mut found: BTreeSet<NetworkId> = peer.networks.iter().copied().filter(is_link).collect();
+    if leases().any(|lease| lease.container_name == *peer.name) {
+        found.extend(&remote);
+    }
+
+    let mut routers = vec![remote];
+    for container in view.local.containers().filter(|container| container.shown_id() != sender) {
+        routers.push(container.attachments.iter().map(|link| link.network).filter(is_link).collect());
+    }
+    while let Some(index) = routers.iter().position(|links| !links.is_disjoint(&found)) {
+        found.extend(routers.swap_remove(index));
+    }
+    found
 }
 
 /// Says how to impair the packets to a peer on a wire or a lab link.
@@ -199,15 +299,18 @@ fn link_advice(
     let label = sender.label(view, link);
     let name = peer.name;
     let flags = flags(impairment);
-    if network.kind == NetworkKind::Wire && peer.networks.contains(&network.id) {
+    let is_direct = peer.networks.contains(&network.id);
+    if is_direct
+        && (network.kind == NetworkKind::Wire || is_local_bridge(network) && impairment.is_partition())
+    {
         return format!(
-            "{label} is a link to {name}; to cover it, run `vswitchctl impair set {label} {flags}`"
+            "{label} leads to {name}; to cover it, run `vswitchctl impair set {label} --to {name} {flags}`"
         );
     }
-    if impairment.is_partition() && peer.networks.contains(&network.id) {
+    if is_direct && impairment.is_partition() {
         let groups = list_destinations(&MULTICAST.map(Destination::Prefix));
         return format!(
-            "{label} is on a bridge with {name}; to cover it, and the multicast to all neighbors there, run \
+            "{label} is on a bridge between hosts with {name}; to cover it, and the multicast to all neighbors there, run \
              `vswitchctl impair set {label} --to ADDRESS,{groups} {flags}`"
         );
     }
@@ -234,12 +337,10 @@ fn blocked_destinations(link: &Link) -> impl Iterator<Item = &Destination> {
     link.rules.iter().filter(|rule| rule.impairment.is_partition()).flat_map(|rule| &rule.to)
 }
 
-/// Whether one of a link's partitions is for more than multicast groups.
-fn blocks_unicast(link: &Link) -> bool {
-    blocked_destinations(link).any(|to| match to {
-        Destination::Prefix(prefix) => !MULTICAST.iter().any(|groups| groups.contains(prefix)),
-        Destination::Container(_) => true,
-    })
+/// Whether one of a link's partitions is for an address or a prefix other than multicast groups.
+fn blocks_address(link: &Link) -> bool {
+    let is_unicast = |prefix: &IpNet| !MULTICAST.iter().any(|groups| groups.contains(prefix));
+    blocked_destinations(link).any(|to| matches!(to, Destination::Prefix(prefix) if is_unicast(prefix)))
 }
 
 /// Whether one of a link's partitions is for a prefix that contains `address`.
@@ -253,17 +354,17 @@ fn is_blocked(view: View<'_>, link: &Link, network: &Network, peer: &Peer<'_>) -
     if link.is_down || link.impairment.is_some_and(|own| own.is_partition()) {
         return true;
     }
-    if !blocks_unicast(link) {
-        return false;
-    }
-
-    if !has_names(network) {
-        return !peer.networks.contains(&network.id)
-            || MULTICAST.iter().all(|groups| blocks_by_prefix(link, groups));
-    }
 
     let name = Destination::Container(peer.name.clone());
-    if blocked_destinations(link).any(|to| *to == name) {
+    let is_named = blocked_destinations(link).any(|to| *to == name);
+    if !has_names(network) {
+        if !peer.networks.contains(&network.id) {
+            return blocks_address(link);
+        }
+        return is_named
+            || blocks_address(link) && MULTICAST.iter().all(|groups| blocks_by_prefix(link, groups));
+    }
+    if is_named {
         return true;
     }
 
@@ -280,35 +381,30 @@ pub fn skipped_links(
     to: &[Destination],
     impairment: &Impairment,
 ) -> Vec<String> {
-    let mut warnings = link_warnings(view, sender, &peers(view, sender, to), impairment, true);
+    let mut warnings = Vec::new();
+    for peer in &peers(view, sender, to) {
+        let mut links = links_toward(view, sender, peer, true);
+        links.retain(|(_, network)| !peer.networks.contains(&network.id));
+        warnings.extend(link_warnings(view, sender, peer, &links, impairment));
+    }
+
     if is_engine_node(view.local, &sender.id) {
         warnings.push(format!("the rule covers only the links of {}: {ENGINE_BRIDGE}", sender.name));
     }
     warnings
 }
 
+/// Returns a warning for each of these links that still leads to a peer.
 fn link_warnings(
     view: View<'_>,
     sender: &Links,
-    peers: &[Peer<'_>],
+    peer: &Peer<'_>,
+    links: &[(&Link, &Network)],
     impairment: &Impairment,
-    may_be_routed: bool,
 ) -> Vec<String> {
-    let mut warnings = Vec::new();
-    for peer in peers {
-        for (link, network) in links_toward(view, sender, peer, may_be_routed) {
-            if !is_blocked(view, link, network, peer) {
-                let advice = link_advice(view, sender, link, network, peer, impairment);
-                let problem = if impairment.is_partition() && blocks_unicast(link) {
-                    "multicast still crosses the partition"
-                } else {
-                    "a rule for a name does not apply on links and wires"
-                };
-                warnings.push(format!("{problem}: {advice}"));
-            }
-        }
-    }
-    warnings
+    let open = links.iter().filter(|(link, network)| !is_blocked(view, link, network, peer));
+    let advice = open.map(|(link, network)| link_advice(view, sender, link, network, peer, impairment));
+    advice.map(|advice| format!("the rule does not cover every path: {advice}")).collect()
 }
 
 /// Returns a warning for each network or link in which the sender still reaches a container that a partition names.
@@ -337,8 +433,15 @@ pub fn open_paths(view: View<'_>, sender: &Links, to: &[Destination], partition:
             };
             warnings.push(format!("{from} still reaches {name} in network {}; {remedy}", network.name));
         }
+
+        warnings.extend(link_warnings(
+            view,
+            sender,
+            peer,
+            &links_toward(view, sender, peer, false),
+            partition,
+        ));
     }
-    warnings.extend(link_warnings(view, sender, &peers, partition, false));
     warnings
 }
 
@@ -352,10 +455,14 @@ pub fn missed_names(view: View<'_>, sender: &Links, one: &Selected<'_>) -> Vec<S
     }
 
     let Some(network) = one.link.network_name(view) else { return Vec::new() };
+    let has_addresses = view.network(&one.link.network).is_some_and(has_names);
     let mut peers = peers(view, sender, &one.to);
     peers.retain(|peer| !peer.networks.is_empty() && !peer.networks.contains(&one.link.network));
 
     let warning = |peer: &Peer<'_>| {
+        if !has_addresses {
+            return format!("{label}: {} is not on this link, so the rule does not apply to it", peer.name);
+        }
         format!(
             "{label}: {} is not in network {network}, so the rule applies only to packets that are routed to it there",
             peer.name
