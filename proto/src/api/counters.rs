@@ -196,6 +196,10 @@ counters! {
         Missed = missed: Frames "missed",
         /// Frames that vswitchd read or forwarded more than 2 ms too late.
         Late = late: Frames "late",
+        /// Total time by which those frames were late, in nanoseconds.
+        LateNs = late_ns: Nanoseconds "late",
+        /// Longest time by which one of those frames was late, in nanoseconds.
+        LateMaxNs = late_max_ns: Nanoseconds "latest",
         /// Frames that are at the bottleneck now, including the one that is being transmitted.
         BacklogFrames = backlog_frames: Frames "backlog",
         /// Bytes in the frames that are at the bottleneck now.

@@ -162,14 +162,24 @@ fn capped(daemon: &Daemon, impairment: &Impairment, stats: &ImpairmentStats, mtu
 }
 
 /// Returns a warning if vswitchd lost frames, or was late for more than 1% of them. Otherwise, returns an empty string.
-fn overload(&ImpairmentStats { missed, late, released, .. }: &ImpairmentStats) -> String {
+fn overload(stats: &ImpairmentStats) -> String {
+    let &ImpairmentStats { missed, late, late_ns, late_max_ns, released, .. } = stats;
     if missed == 0 && late * 100 <= released {
         return String::new();
     }
-    format!(
-        "vswitchd could not keep up: it missed {missed} frames, and forwarded {late} of {released} late; send less traffic, or \
-         free a CPU"
-    )
+
+    let mut lateness = format!("forwarded {late} of {released} frames late");
+    if let Some(mean_ns) = late_ns.checked_div(late) {
+        lateness +=
+            &format!(", by {} on average and {} at most", Time(mean_ns / 1_000), Time(late_max_ns / 1_000));
+    }
+
+    if missed > 0 {
+        return format!(
+            "vswitchd could not keep up: it missed {missed} frames, and {lateness}; send less traffic, or free a CPU"
+        );
+    }
+    format!("vswitchd {lateness}; if that matters for your results, send less traffic, or free a CPU")
 }
 
 /// Formats the measured effect of each configured impairment, such as `delay 50.1ms, loss 0.48%`.
@@ -210,6 +220,24 @@ fn share(name: &str, asked_ppm: u32, frames: u64, total: u64) -> Option<String> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_warning_says_how_late_the_frames_were() {
+        let stats = ImpairmentStats {
+            released: 300,
+            late: 4,
+            late_ns: 12_400_000,
+            late_max_ns: 5_000_000,
+            ..ImpairmentStats::default()
+        };
+        assert_eq!(
+            overload(&stats),
+            "vswitchd forwarded 4 of 300 frames late, by 3.1ms on average and 5ms at most; if that matters for your results, send \
+             less traffic, or free a CPU"
+        );
+        assert_eq!(overload(&ImpairmentStats { late: 3, ..stats }), "");
+        assert!(overload(&ImpairmentStats { missed: 1, ..stats }).starts_with("vswitchd could not keep up"));
+    }
 
     #[test]
     fn only_what_was_asked_for_is_shown() {

@@ -132,7 +132,8 @@ struct Held {
     has_waited: bool,
     /// Time that the frame spent in the queue and on the line.
     queuing_ns: u64,
-    is_read_late: bool,
+    /// Time for which the frame may have waited for the caller to read it.
+    unread_ns: u64,
 }
 
 impl Held {
@@ -303,7 +304,9 @@ impl ImpairmentQueue {
 
         self.stats.corrupted += u64::from(chance.corrupt(&self.settings, self.store.get(&slot)));
         // A frame that joins a queue would have waited anyway.
-        let is_read_late = self.queue.is_empty() && self.behind_since.is_some_and(|since| now > since + LATE);
+        let behind_since = self.behind_since.filter(|_| self.queue.is_empty());
+        let unread_ns =
+            behind_since.map_or(0, |since| now.saturating_duration_since(since).as_nanos() as u64);
         let frame = Held {
             slot,
             chance,
@@ -312,7 +315,7 @@ impl ImpairmentQueue {
             release_at: now,
             has_waited: self.on_line.is_some(),
             queuing_ns: 0,
-            is_read_late,
+            unread_ns,
         };
         self.entered += 1;
         self.queue_bytes += frame.bytes();
@@ -480,7 +483,14 @@ impl ImpairmentQueue {
         self.stats.released += 1;
         self.stats.queuing_ns = self.stats.queuing_ns.wrapping_add(frame.queuing_ns);
         self.stats.delay_ns = self.stats.delay_ns.wrapping_add(ns_since(frame.since));
-        self.stats.late += u64::from(frame.is_read_late || now > frame.release_at + LATE);
+
+        let late_ns = frame.unread_ns + ns_since(frame.release_at);
+        if late_ns > LATE.as_nanos() as u64 {
+            self.stats.late += 1;
+            self.stats.late_ns = self.stats.late_ns.wrapping_add(late_ns);
+            self.stats.late_max_ns = self.stats.late_max_ns.max(late_ns);
+        }
+
         if frame.has_waited {
             self.stats.queued_bits += 8 * frame.bytes();
             self.stats.queued_ns += ns_since(previous);

@@ -516,7 +516,8 @@ fn frames_count_as_late_if_the_caller_falls_behind() {
     link.send(5, 100, MS);
     link.now += 20 * MS;
     link.wait(MS);
-    assert_eq!(link.queue.stats().late, 5);
+    let ImpairmentStats { late, late_ns, late_max_ns, .. } = link.queue.stats();
+    assert_eq!((late, late_ns, late_max_ns), (5, 65_000_000, 15_000_000));
     link.queue.set_behind_since(Some(link.now));
     link.send(10, 100, MS);
     link.queue.set_behind_since(None);
