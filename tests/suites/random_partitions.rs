@@ -1,150 +1,72 @@
-//! Random partitions, mixed with kills, restarts, `lab up` and restarts of vswitchd. After each step, the datagrams that arrive and
-//! the rows of `impair ls` must agree with a model of the commands. One node cannot start while it is cut off from another.
+//! Random partitions on two hosts, mixed with kills, restarts, `lab up`, failing edits and restarts of vswitchd. After each step, the
+//! unicast, multicast and broadcast datagrams that arrive, the delay of a link and the rows of `impair ls` must agree with a model of the
+//! commands. One node cannot start while it is cut off from another.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv6Addr, UdpSocket};
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use std::{env, fs};
 
-use anyhow::ensure;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use rand::{RngExt, SeedableRng};
-use vswitch_proto::api::Impaired;
-use vswitch_proto::command::list_destinations;
-use vswitch_tests::Lab;
 use vswitch_tests::ctl::assert_says;
-use vswitch_tests::netns::inside;
-use vswitch_tests::wait::{eventually, wait_until};
+use vswitch_tests::process::Output;
+use vswitch_tests::wait::wait_until;
+use vswitch_tests::{Cluster, Lab};
+
+use model::{ALL, BACK, FRONT, Model, NODES, Own, Path, WIRE, WIRE_ENDS, container, host_of, is_node};
+
+mod checks;
+mod model;
 
 const SEED_VARIABLE: &str = "PARTITIONS_SEED";
-const STEPS: usize = 30;
+const STEPS: u16 = 30;
 const FILE: &str = "/tmp/x.clab.yml";
-
-/// The containers. Those in [`NODES`] belong to the lab.
-const ALL: [&str; 5] = ["a", "b", "c", "p", "q"];
-const NODES: [&str; 3] = ["a", "b", "c"];
 
 /// The node that, for one step, starts only if it reaches [`SERVER`] in the management network.
 const CLIENT: &str = "a";
 const SERVER: &str = "b";
 
-/// The lab's management network, which has all containers.
-const FRONT: &str = "front";
-/// A second network with all containers. It is not in the topology file, so a recreated node must be connected again.
-const BACK: &str = "back";
-/// The lab's bridge, which has only the nodes. vswitch does not know its addresses, so its rules cannot use names.
-const BRIDGE: &str = "x-sw";
-
-/// One direction between two containers in one network.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Path {
-    from: &'static str,
-    to: &'static str,
-    network: &'static str,
-}
-
-impl Path {
-    fn all() -> impl Iterator<Item = Path> {
-        let pairs = ALL.into_iter().flat_map(|from| ALL.map(|to| (from, to))).filter(|(from, to)| from != to);
-        let paths =
-            pairs.flat_map(|(from, to)| [FRONT, BACK, BRIDGE].map(|network| Path { from, to, network }));
-        paths.filter(|path| path.network != BRIDGE || is_node(path.from) && is_node(path.to))
-    }
-
-    fn reversed(self) -> Path {
-        Path { from: self.to, to: self.from, ..self }
-    }
-
-    /// Returns the value of `--to` for this path.
-    fn destination(self) -> String {
-        if self.network == BRIDGE { bridge_address(self.to) } else { container(self.to) }
-    }
-}
-
-fn is_node(name: &str) -> bool {
-    NODES.contains(&name)
-}
-
-fn container(name: &str) -> String {
-    if is_node(name) { format!("clab-x-{name}") } else { name.into() }
-}
-
-fn bridge_address(node: &str) -> String {
-    format!("192.0.2.{}", node.as_bytes()[0])
-}
-
-/// The state that the commands so far have asked for.
-#[derive(Debug, Default)]
-struct Model {
-    partitions: BTreeSet<Path>,
-    /// The links that are down, by container and network.
-    down: BTreeSet<(&'static str, &'static str)>,
-    stopped: BTreeSet<&'static str>,
-    /// How often each node's settings were edited.
-    edits: BTreeMap<&'static str, u32>,
-}
-
-impl Model {
-    fn is_open(&self, path: Path) -> bool {
-        !self.partitions.contains(&path)
-            && !self.down.contains(&(path.from, path.network))
-            && !self.down.contains(&(path.to, path.network))
-    }
-
-    fn rows(&self) -> Vec<String> {
-        let partitions = self.partitions.iter();
-        let partitions = partitions
-            .map(|path| format!("{}:{} to {}", container(path.from), path.network, path.destination()));
-        let down = self.down.iter().map(|(name, network)| format!("{}:{network} down", container(name)));
-        let mut rows: Vec<String> = partitions.chain(down).collect();
-        rows.sort();
-        rows
-    }
-
-    fn topology(&self) -> String {
-        let nodes = NODES.map(|node| {
-            let edits = self.edits.get(node).unwrap_or(&0);
-            format!(
-                "{node}: {{env: {{EDITS: '{edits}'}}, exec: [ip addr add {}/24 dev eth1]}}",
-                bridge_address(node)
-            )
-        });
-        let links = NODES.map(|node| format!("{{endpoints: ['{node}:eth1', 'sw:{node}']}}"));
-        format!(
-            "name: x\nmgmt: {{network: {FRONT}}}\ntopology: {{nodes: {{sw: {{kind: bridge}}, {}}}, links: [{}]}}\n",
-            nodes.join(", "),
-            links.join(", ")
-        )
-    }
-}
+/// The files of a schedule that has begun a partition, and of one that has ended it.
+const SCHEDULES: [(&str, &str, bool); 2] =
+    [("/tmp/begun", "1ms loss 100%", true), ("/tmp/ended", "0s loss 100%\n1ms loss 0%", false)];
 
 struct Scenario {
-    lab: Lab,
+    cluster: Cluster,
     model: Model,
     random: StdRng,
 }
 
 impl Scenario {
     fn new(seed: u64) -> Scenario {
-        let mut scenario =
-            Scenario { lab: Lab::new(), model: Model::default(), random: StdRng::seed_from_u64(seed) };
-        for network in [FRONT, BACK] {
-            scenario.run(&format!("network create --ipv6 {network}"));
+        let mut scenario = Scenario {
+            cluster: Cluster::joined(2),
+            model: Model::default(),
+            random: StdRng::seed_from_u64(seed),
+        };
+        scenario.run(CLIENT, &format!("network create --ipv6 {FRONT}"));
+        scenario.run(CLIENT, &format!("network create --ipv6 -d overlay {BACK}"));
+        for lab in &scenario.cluster.labs {
+            lab.ok_again(&["network", "inspect", BACK]);
+            SCHEDULES.iter().for_each(|(path, text, _)| fs::write(lab.path(path), text).unwrap());
         }
+
         for name in ALL.into_iter().filter(|name| !is_node(name)) {
-            scenario.lab.run_idle(name, &["--net", FRONT, "--net", BACK]);
+            let networks = model::networks_of(name).flat_map(|network| ["--net", network]);
+            scenario.host(name).run_idle(name, &networks.collect::<Vec<_>>());
         }
         scenario.up(&NODES);
         scenario
     }
 
-    /// Runs vswitchctl, which must succeed, and returns its messages.
-    fn run(&self, command: &str) -> String {
+    fn host(&self, name: &str) -> &Lab {
+        &self.cluster.labs[host_of(name)]
+    }
+
+    /// Runs vswitchctl on a container's host, where it must succeed.
+    fn run(&self, name: &str, command: &str) {
         println!("vswitchctl {command}");
-        let output = self.lab.ctl(&command.split(' ').collect::<Vec<_>>());
-        assert_eq!(output.code, 0, "{command}: {output:?}");
-        output.stderr
+        self.host(name).ok(&command.split(' ').collect::<Vec<_>>());
     }
 
     fn pick<T>(&mut self, choices: impl IntoIterator<Item = T>) -> Option<T> {
@@ -153,50 +75,118 @@ impl Scenario {
 
     fn step(&mut self) {
         let name = self.pick(ALL).unwrap();
-        match self.random.random_range(0..20) {
-            0..6 => self.partition(),
-            6..9 => self.heal(),
-            9..11 => self.toggle_link(name),
-            11..13 if !self.model.stopped.contains(name) => {
-                self.run(&format!("kill {name}"));
-                self.lab.wait_until_exited(&container(name));
+        match self.random.random_range(0..29) {
+            0..8 => self.partition(),
+            8..12 => self.heal(),
+            12..16 => self.change_wire(),
+            16..18 => self.toggle_link(name),
+            18..20 if !self.model.stopped.contains(name) => {
+                self.run(name, &format!("kill {name}"));
+                self.host(name).wait_until_exited(&container(name));
                 self.model.stopped.insert(name);
             }
-            11..15 => self.restart(name),
-            15..18 => self.repair(name),
-            _ => self.restart_daemon(),
+            18..22 => self.restart(name),
+            22..25 => self.repair(name),
+            25 => self.edit_netem(name),
+            26 => self.fail_edit(),
+            _ => self.restart_daemon(name),
         }
     }
 
-    /// Returns the arguments of `impair` for a path, and the paths that they select. Half of the time, it uses the short form,
-    /// with or without `--both-ways`.
-    fn select(&mut self, path: Path) -> (String, Vec<Path>) {
-        if path.network != BRIDGE && self.random.random() {
-            let paths = [FRONT, BACK].map(|network| Path { network, ..path });
-            if self.random.random() {
-                let both = [paths, paths.map(Path::reversed)].concat();
-                return (format!("{} --to {} --both-ways", path.from, path.to), both);
-            }
-
-            // Only a node of the lab can use another node's short name.
-            let to = if is_node(path.from) { path.to.into() } else { path.destination() };
-            return (format!("{} --to {to}", path.from), paths.into());
+    /// Returns the arguments of `impair` for a path, and the paths that they select for each sender. Half of the time, it uses the short
+    /// form, with or without `--both-ways`.
+    fn select(&mut self, path: Path) -> (String, Vec<Vec<Path>>) {
+        let Path { from, to, network } = path;
+        if self.random.random() {
+            return (format!("{from}:{network} --to {}", container(to)), vec![vec![path]]);
         }
-        (format!("{}:{} --to {}", path.from, path.network, path.destination()), vec![path])
+        if host_of(from) == host_of(to) && self.random.random() {
+            return (
+                format!("{from} --to {to} --both-ways"),
+                vec![Path::between(from, to), Path::between(to, from)],
+            );
+        }
+
+        // Only a node of the lab can use another node's short name.
+        let name = if is_node(from) { to.into() } else { container(to) };
+        (format!("{from} --to {name}"), vec![Path::between(from, to)])
     }
 
     fn partition(&mut self) {
-        let path = self.pick(Path::all()).unwrap();
+        // A host does not know the stopped containers of another.
+        let is_known =
+            |path: &Path| host_of(path.from) == host_of(path.to) || !self.model.stopped.contains(path.to);
+        let paths: Vec<Path> = Path::all().filter(is_known).collect();
+        let network = self.pick(paths.iter().map(|path| path.network).collect::<BTreeSet<_>>());
+        let path = self.pick(paths.into_iter().filter(|path| Some(path.network) == network)).unwrap();
         let (arguments, paths) = self.select(path);
-        self.run(&format!("impair set {arguments} --loss 100%"));
-        self.model.partitions.extend(paths);
+
+        if self.random.random() {
+            self.run(path.from, &format!("impair set {arguments} --loss 100%"));
+            self.model.partitions.extend(paths.concat());
+            return;
+        }
+
+        let (file, _, is_cut) = self.pick(SCHEDULES).unwrap();
+        self.run(path.from, &format!("impair set {arguments} --schedule {file}"));
+        for path in paths.concat() {
+            self.model.partitions.remove(&path);
+            self.model.schedules.insert(path, is_cut);
+        }
     }
 
     fn heal(&mut self) {
-        let Some(path) = self.pick(self.model.partitions.clone()) else { return };
-        let (arguments, paths) = self.select(path);
-        self.run(&format!("impair rm {arguments}"));
-        self.model.partitions.retain(|path| !paths.contains(path));
+        let ruled: Vec<Path> =
+            self.model.partitions.iter().chain(self.model.schedules.keys()).copied().collect();
+        let Some(path) = self.pick(ruled) else { return };
+        let (arguments, senders) = self.select(path);
+        self.run(path.from, &format!("impair rm {arguments}"));
+        senders.iter().for_each(|paths| self.model.heal(paths));
+    }
+
+    /// Overrides the topology file's delay at one end of the wire, or returns to it.
+    fn change_wire(&mut self) {
+        let node = self.pick(WIRE_ENDS).unwrap();
+        if self.model.own.remove(node).is_some() {
+            self.run(node, &format!("impair rm {node}:{WIRE}"));
+            self.model.forget_rules(node, WIRE);
+            return;
+        }
+
+        let choices =
+            [(Own::Cut, "--loss 100%"), (Own::Delay(3), "--delay 3ms"), (Own::Delay(0), "--delay 0ms")];
+        let (own, flags) = self.pick(choices).unwrap();
+        self.run(node, &format!("impair set {node}:{WIRE} {flags}"));
+        self.model.own.insert(node, own);
+    }
+
+    /// Changes the topology file's delay, together with the settings of `name` if that is a node.
+    fn edit_netem(&mut self, name: &'static str) {
+        self.model.netem_edits += 1;
+        let before = self.model.own.len();
+        self.model.own.retain(|_, own| *own == Own::Cut);
+        self.model.losses += before - self.model.own.len();
+        self.repair(name);
+    }
+
+    /// Makes an edit that removes every node, and corrects it. Meanwhile, it may heal a partition.
+    fn fail_edit(&mut self) {
+        let failed = self
+            .try_up(&self.model.topology().replace("topology: {", "topology: {defaults: {cmd: 'false'}, "));
+        assert_ne!(failed.code, 0);
+        assert!(!self.host(CLIENT).names().iter().any(|name| name.starts_with("clab-")));
+        self.forget_second_network(&NODES, &failed.stderr);
+
+        let kept: Vec<Path> =
+            self.model.partitions.iter().copied().filter(|path| is_node(path.from)).collect();
+        if let Some(path) = self.pick(kept).filter(|_| self.random.random()) {
+            self.run(
+                path.from,
+                &format!("impair rm {}:{} --to {}", path.from, path.network, container(path.to)),
+            );
+            self.model.heal(&[path]);
+        }
+        self.up(&NODES);
     }
 
     /// Cuts the client off from the server, so that `lab up` cannot recreate it, and heals that while the client is absent.
@@ -204,20 +194,20 @@ impl Scenario {
         // The failed `lab up` would also remove any other node that it has recreated.
         self.repair(CLIENT);
         let pair = format!("{CLIENT} --to {SERVER} --both-ways");
-        self.run(&format!("impair set {pair} --loss 100%"));
-        self.run(&format!("kill {CLIENT}"));
+        self.run(CLIENT, &format!("impair set {pair} --loss 0%"));
+        self.run(CLIENT, &format!("impair set {pair} --loss 100%"));
+        self.run(CLIENT, &format!("kill {CLIENT}"));
         assert_ne!(self.up_with_dependent_client(1), 0);
-        assert!(!self.lab.names().contains(&container(CLIENT)));
+        assert!(!self.host(CLIENT).names().contains(&container(CLIENT)));
 
-        self.run(&format!("impair rm {pair}"));
-        for network in [FRONT, BACK] {
-            let path = Path { from: CLIENT, to: SERVER, network };
+        self.run(CLIENT, &format!("impair rm {pair}"));
+        for path in [Path::between(CLIENT, SERVER), Path::between(SERVER, CLIENT)].concat() {
             self.model.partitions.remove(&path);
-            self.model.partitions.remove(&path.reversed());
+            self.model.schedules.remove(&path);
         }
         for node in [CLIENT, SERVER] {
             if self.model.down.remove(&(node, FRONT)) {
-                self.run(&format!("link up {node}:{FRONT}"));
+                self.run(node, &format!("link up {node}:{FRONT}"));
             }
         }
         assert_eq!(self.up_with_dependent_client(20), 0);
@@ -232,32 +222,35 @@ impl Scenario {
         let check = format!("healthcheck: {{test: [CMD-SHELL, '{test}'], interval: 1}}");
         let stages = "stages: {healthy: {exec: [{command: 'true'}]}}";
         let client = format!(" {CLIENT}: {{");
-        let topology = self.model.topology().replace(&client, &format!("{client}{check}, {stages}, "));
-        fs::write(self.lab.path(FILE), topology).unwrap();
+        self.try_up(&self.model.topology().replace(&client, &format!("{client}{check}, {stages}, "))).code
+    }
 
-        let output = self.lab.ctl(&["lab", "up", FILE]);
-        println!("{}", output.stderr);
-        output.code
+    fn try_up(&self, topology: &str) -> Output {
+        fs::write(self.host(CLIENT).path(FILE), topology).unwrap();
+        let output = self.host(CLIENT).ctl(&["lab", "up", FILE]);
+        println!("vswitchctl lab up\n{}", output.stderr);
+        output
     }
 
     fn toggle_link(&mut self, name: &'static str) {
-        let network = self.pick(Path::all().filter(|path| path.from == name)).unwrap().network;
+        let network = self.pick(model::networks_of(name)).unwrap();
         let link = match self.pick(self.model.down.clone()) {
             Some(down) if self.random.random() => down,
             _ => (name, network),
         };
 
         let was_down = self.model.down.remove(&link);
-        self.run(&format!("link {} {}:{}", if was_down { "up" } else { "down" }, link.0, link.1));
+        self.run(link.0, &format!("link {} {}:{}", if was_down { "up" } else { "down" }, link.0, link.1));
         self.model.down.extend((!was_down).then_some(link));
     }
 
     fn restart(&mut self, name: &'static str) {
         let was_stopped = self.model.stopped.remove(name);
-        self.run(&format!("{} {name}", if was_stopped { "start" } else { "restart -t 0" }));
+        self.run(name, &format!("{} {name}", if was_stopped { "start" } else { "restart -t 0" }));
 
         // The lab's watcher configures a node again, and renames it meanwhile.
-        let look = || self.lab.ok(&["lab", "inspect", FILE]) + &self.lab.ok(&["ps", "--format={{.Names}}"]);
+        let lab = self.host(CLIENT);
+        let look = || lab.ok(&["lab", "inspect", FILE]) + &lab.ok(&["ps", "--format={{.Names}}"]);
         wait_until("the node is restored", look, |text| {
             !text.contains("restarted") && !text.contains(".new")
         });
@@ -272,118 +265,47 @@ impl Scenario {
     }
 
     fn up(&mut self, recreated: &[&'static str]) {
-        fs::write(self.lab.path(FILE), self.model.topology()).unwrap();
         println!("recreating {recreated:?}");
-        let messages = self.run(&format!("lab up {FILE}"));
+        let output = self.try_up(&self.model.topology());
+        assert_eq!(output.code, 0);
+        self.forget_second_network(recreated, &output.stderr);
 
-        // The new containers are not in the second network, so `lab up` must name each setting that they had there.
-        let before = self.model.rows().len();
         for node in recreated {
+            self.model.stopped.remove(node);
+            self.run(node, &format!("network connect {BACK} {}", container(node)));
+        }
+    }
+
+    /// New containers are not in the second network, so `lab up` must name each setting that they had there, and no others.
+    fn forget_second_network(&mut self, nodes: &[&'static str], messages: &str) {
+        let before = self.model.rows().len();
+        for node in nodes {
             for path in self.model.partitions.iter().filter(|path| (path.from, path.network) == (*node, BACK))
             {
                 assert_says(
-                    &messages,
-                    &[&format!("impairment of {node}:"), &format!(" to {}", path.destination())],
+                    messages,
+                    &[&format!("impairment of {node}:"), &format!(" to {}", container(path.to))],
                 );
             }
-            self.model.partitions.retain(|path| (path.from, path.network) != (*node, BACK));
+            self.model.forget_rules(node, BACK);
             self.model.down.remove(&(*node, BACK));
-            self.model.stopped.remove(node);
-            self.run(&format!("network connect {BACK} {}", container(node)));
         }
-        assert_eq!(messages.matches("cannot keep").count(), before - self.model.rows().len(), "{messages}");
+
+        let losses = std::mem::take(&mut self.model.losses) + before - self.model.rows().len();
+        assert_eq!(messages.matches("cannot keep").count(), losses, "{messages}");
     }
 
-    fn restart_daemon(&mut self) {
+    fn restart_daemon(&mut self, name: &str) {
+        let lab = &mut self.cluster.labs[host_of(name)];
         if self.random.random() {
-            println!("killing vswitchd");
-            self.lab.kill9();
+            println!("killing the vswitchd of {name}");
+            lab.kill9();
         } else {
-            println!("stopping vswitchd");
-            self.lab.term();
+            println!("stopping the vswitchd of {name}");
+            lab.term();
         }
-        self.lab.start();
-    }
-
-    fn check_list(&self) {
-        let rows: Vec<Impaired> = self.lab.http("GET", "/v1/impairments?rules=true", "").parsed();
-        let describe = |row: &Impaired| {
-            if row.to.is_empty() {
-                assert_eq!(row.asked, "link down");
-                return format!("{}:{} down", row.container, row.network);
-            }
-            assert!(row.impairment.is_partition(), "{row:?}");
-            format!("{}:{} to {}", row.container, row.network, list_destinations(&row.to))
-        };
-
-        let mut listed: Vec<String> = rows.iter().map(describe).collect();
-        listed.sort();
-        assert_eq!(listed, self.model.rows());
-        assert_eq!(self.lab.ok(&["impair", "ls", "--format={{.container}}"]).lines().count(), listed.len());
-    }
-
-    /// Sends datagrams on all paths until each open path has delivered two. No other path may deliver any.
-    fn check_traffic(&self) {
-        let running = ALL.into_iter().filter(|name| !self.model.stopped.contains(name));
-        let peers: BTreeMap<&str, Peer> = running.map(|name| (name, Peer::new(&self.lab, name))).collect();
-        let paths = Path::all().filter(|path| peers.contains_key(path.from) && peers.contains_key(path.to));
-        let probes: Vec<(Path, IpAddr)> = paths
-            .flat_map(|path| peers[path.to].addresses[path.network].iter().map(move |ip| (path, *ip)))
-            .collect();
-
-        // The second round gives a datagram that leaks as much time as a whole round of others.
-        for round in 0..2_u8 {
-            let mut missing: BTreeSet<_> =
-                probes.iter().filter(|(path, _)| self.model.is_open(*path)).collect();
-            eventually("all open paths deliver", || {
-                for (index, (path, ip)) in probes.iter().enumerate() {
-                    let port = peers[path.to].socket.local_addr()?.port();
-                    // A link that is down may refuse the datagram.
-                    let _ = peers[path.from].socket.send_to(&[round, u8::try_from(index)?], (*ip, port));
-                }
-
-                for [sent_in, index] in peers.values().flat_map(Peer::received) {
-                    let probe = &probes[usize::from(index)];
-                    assert!(self.model.is_open(probe.0), "a datagram has crossed {probe:?}");
-                    if sent_in == round {
-                        missing.remove(probe);
-                    }
-                }
-                ensure!(missing.is_empty(), "nothing has arrived on {missing:?}");
-                Ok(())
-            });
-        }
-    }
-}
-
-/// A running container's addresses in each network, and a socket in it for both IP versions.
-struct Peer {
-    addresses: BTreeMap<&'static str, Vec<IpAddr>>,
-    socket: UdpSocket,
-}
-
-impl Peer {
-    fn new(lab: &Lab, name: &str) -> Peer {
-        let networks = lab.inspect(&container(name)).network_settings.networks;
-        let mut addresses = BTreeMap::new();
-        for network in [FRONT, BACK] {
-            let endpoint = &networks[network];
-            let both = [&endpoint.ip_address, &endpoint.global_ipv6_address];
-            addresses.insert(network, both.map(|ip| ip.parse().unwrap()).into());
-        }
-        addresses.insert(BRIDGE, vec![bridge_address(name).parse().unwrap()]);
-
-        let socket =
-            inside(&lab.netns(&container(name)), || UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0))).unwrap();
-        socket.set_nonblocking(true).unwrap();
-        Peer { addresses, socket }
-    }
-
-    fn received(&self) -> impl Iterator<Item = [u8; 2]> {
-        std::iter::from_fn(|| {
-            let mut datagram = [0; 2];
-            self.socket.recv(&mut datagram).ok().map(|_| datagram)
-        })
+        lab.start();
+        self.cluster.wait_until_settled();
     }
 }
 
@@ -392,13 +314,17 @@ fn run(seed: u64) {
     let mut scenario = Scenario::new(seed);
     let stranded_at = scenario.random.random_range(0..STEPS);
     for step in 0..STEPS {
+        scenario.cluster.wait_until_equal();
         if step == stranded_at {
             scenario.strand_client();
         } else {
             scenario.step();
         }
-        scenario.check_list();
-        scenario.check_traffic();
+
+        scenario.cluster.wait_until_equal();
+        checks::list(&scenario.cluster, &scenario.model);
+        checks::traffic(&scenario.cluster, &scenario.model, step);
+        checks::delay(&scenario.cluster, &scenario.model);
     }
 }
 
