@@ -11,7 +11,7 @@ use std::time::Duration;
 use std::{env, fs};
 
 use anyhow::ensure;
-use vswitch_proto::api::{self, ClusterLevels};
+use vswitch_proto::api::ClusterLevels;
 use vswitch_proto::stored::NEWEST;
 use vswitch_tests::cluster::{address, daemon};
 use vswitch_tests::ctl::assert_says;
@@ -491,13 +491,7 @@ fn rules_are_set_with_the_previous_daemon_and_outlast_it() {
 
     // Only vswitchctl is new here.
     replace_programs(&lab, Version::Current);
-    if lab.http("GET", "/v1/version", "").parsed::<api::Version>().newest_level < Some(17) {
-        impair_without_rules(&mut lab);
-        return;
-    }
-
-    let short = lab.ctl(&["impair", "set", "a", "--to=b", "--loss=100%"]);
-    assert!(short.code == 0 || short.stderr.contains("too old to choose the interfaces of a"), "{short:?}");
+    lab.ok(&["impair", "set", "a", "--to=b", "--loss=100%"]);
     lab.ok(&["impair", "set", "a:eth0", "b:eth0", "--to=a,b", "--loss=100%"]);
     lab.ok(&["impair", "set", "b:eth0", "--delay=1ms"]);
     lab.ok(&["impair", "rm", "b:eth0", "--to=a,b"]);
@@ -508,23 +502,6 @@ fn rules_are_set_with_the_previous_daemon_and_outlast_it() {
     lab.start();
     lab.assert_cannot_reach("a", &lab.address("b", "bridge"));
     lab.ok(&["impair", "rm", "a", "--to=a,b"]);
-    if short.code == 0 {
-        lab.ok(&["impair", "rm", "a", "--to=b"]);
-    }
-    lab.assert_reaches("a", "b");
-}
-
-/// A daemon before 0.6.0 refuses rules, but takes the impairment of a whole interface.
-fn impair_without_rules(lab: &mut Lab) {
-    lab.fails(&["impair", "set", "a:eth0", "--to=b", "--loss=100%"], 3);
-    assert_eq!(lab.ok(&["impair", "ls", "-q"]), "");
-    lab.ok(&["impair", "set", "a:eth0", "b:eth0", "--loss=100%"]);
-    lab.ok(&["impair", "rm", "b:eth0"]);
-    assert_eq!(lab.ok(&["impair", "ls", "-q"]), "a:eth0\n");
-
-    assert_eq!(lab.term(), 0);
-    lab.start();
-    lab.assert_cannot_reach("a", &lab.address("b", "bridge"));
-    lab.ok(&["impair", "rm", "a:eth0"]);
+    lab.ok(&["impair", "rm", "a", "--to=b"]);
     lab.assert_reaches("a", "b");
 }

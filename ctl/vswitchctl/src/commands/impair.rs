@@ -9,15 +9,13 @@ use vswitch_deploy::{
     resolve_links, upload_impairment_file,
 };
 use vswitch_proto::api::{ContainerSummary, Impaired, ImpairmentTarget, SetImpairments};
-use vswitch_proto::command::{
-    Destination, Direction, Impairment, ImpairmentRule, independent_seed, list_destinations,
-};
+use vswitch_proto::command::{Destination, Direction, list_destinations};
 
 use super::each;
 use super::outcome::{Outcomes, for_each};
 use crate::args::{ImpairArgs, ImpairCommand, LinkCommand, link_parts};
 use crate::client::{Call, Client};
-use crate::failure::{FAILED, Failure, NOT_FOUND, print, warn};
+use crate::failure::{Failure, NOT_FOUND, print, warn};
 use crate::listing::{ListFormat, Listing};
 
 mod both_ways;
@@ -70,40 +68,7 @@ async fn set(client: &Client, args: ImpairArgs) -> Result<u8, Failure> {
     let all = containers(client).await?;
     let (links, targets) = targets(client, &all, args.links, &args.to, args.both_ways).await?;
     let request = SetImpairments { targets, impairment };
-    if change_all(client, &links, Call::post(&["impairments", "set"]).body(&request)).await? {
-        return Ok(0);
-    }
-    set_one_by_one(client, links, &request).await
-}
-
-/// Sets impairments with the routes of vswitchd 0.6.0 and earlier.
-async fn set_one_by_one(
-    client: &Client,
-    links: Vec<String>,
-    request: &SetImpairments,
-) -> Result<u8, Failure> {
-    let SetImpairments { targets, impairment } = request;
-    let call = |link: &str, start_ms: u64| {
-        let index = links.iter().position(|other| other == link).unwrap_or_default();
-        let impairment = Impairment { seed: independent_seed(impairment.seed, index), ..*impairment };
-        let (container, interface) = link_parts(link);
-        let to = &targets[index].to;
-        if to.is_empty() {
-            return impairments::set(container, interface, &impairment, start_ms);
-        }
-        impairments::set_rules(container, interface, &[ImpairmentRule::new(to.clone(), impairment)], start_ms)
-    };
-
-    // A mistake must not leave half of a partition behind.
-    if links.len() > 1 && !targets[0].to.is_empty() {
-        for link in &links {
-            let checked = client.perform(call(link, 0).query("dry_run", "true")).await;
-            checked.map_err(|failure| Failure::new(failure.code(), format_args!("{link}: {failure}")))?;
-        }
-    }
-
-    let start_ms = impairments::now_ms();
-    each(client, links.clone(), |link| call(link, start_ms)).await
+    change_all(client, &links, Call::post(&["impairments", "set"]).body(&request)).await
 }
 
 async fn remove(
@@ -131,12 +96,10 @@ async fn remove(
     }
 
     match change_all(client, &links, removal(&targets)).await {
-        Ok(true) => Ok(0),
-        Ok(false) => remove_with_old_routes(client, links, &targets).await,
         Err(failure) if failure.is_not_found() && !is_unimpaired(&failure) => {
             remove_separately(client, &absent, &targets).await
         }
-        Err(failure) => Err(failure),
+        result => result,
     }
 }
 
@@ -197,22 +160,6 @@ fn link_of(target: &ImpairmentTarget) -> String {
     }
 }
 
-/// Removes impairments with the routes of vswitchd 0.6.0 and earlier.
-async fn remove_with_old_routes(
-    client: &Client,
-    links: Vec<String>,
-    targets: &[ImpairmentTarget],
-) -> Result<u8, Failure> {
-    each(client, links.clone(), |link| {
-        let to = &targets[links.iter().position(|other| other == link).unwrap_or_default()].to;
-        if to.is_empty() {
-            return Call::delete(&path(link, "impairment"));
-        }
-        Call::delete(&path(link, "impairment-rules")).query("to", &list_destinations(to))
-    })
-    .await
-}
-
 /// Checks that only a rule is given without an interface.
 fn check_interfaces<'a>(
     links: impl IntoIterator<Item = &'a String>,
@@ -251,26 +198,11 @@ async fn targets(
     Ok((links, targets))
 }
 
-/// Changes all links with one call, and prints them. Returns false if vswitchd is too old for that, but can change them one by one.
-async fn change_all(client: &Client, links: &[String], call: Call) -> Result<bool, Failure> {
-    match client.perform_warned(call).await {
-        Ok(()) => {
-            print(links.join("\n") + "\n")?;
-            Ok(true)
-        }
-        Err(failure)
-            if failure.code() == NOT_FOUND && failure.to_string().contains("is not part of this API") =>
-        {
-            let Some(container) = links.iter().find(|link| link_parts(link).1.is_empty()) else {
-                return Ok(false);
-            };
-            let message = format!(
-                "vswitchd is too old to choose the interfaces of {container}; upgrade it, or name each one, such as {container}:eth0"
-            );
-            Err(Failure::new(FAILED, message))
-        }
-        Err(failure) => Err(failure),
-    }
+/// Changes all links with one call, and prints them.
+async fn change_all(client: &Client, links: &[String], call: Call) -> Result<u8, Failure> {
+    client.perform_warned(call).await?;
+    print(links.join("\n") + "\n")?;
+    Ok(0)
 }
 
 async fn list(client: &Client, format: &ListFormat, quiet: bool) -> Result<u8, Failure> {
@@ -307,7 +239,7 @@ pub async fn link(client: &Client, command: LinkCommand) -> Result<u8, Failure> 
     match command {
         LinkCommand::Down(args) => {
             let links = resolve_either_end(client, &containers(client).await?, args.links).await?;
-            each(client, links, |link| Call::post(&path(link, "link")).query("up", "false")).await
+            each(client, links, |link| Call::post(&path(link)).query("up", "false")).await
         }
         LinkCommand::Up(args) => bring_up(client, args.links).await,
     }
@@ -320,7 +252,7 @@ async fn bring_up(client: &Client, links: Vec<String>) -> Result<u8, Failure> {
     for_each(links, async |link| {
         let (container, interface) = link_parts(link);
         let was_kept = absent.bring_up(client, container, interface).await?;
-        match client.perform_warned(Call::post(&path(link, "link")).query("up", "true")).await {
+        match client.perform_warned(Call::post(&path(link)).query("up", "true")).await {
             Err(failure) if failure.is_not_found() && was_kept => Ok(()),
             result => result,
         }
@@ -328,15 +260,16 @@ async fn bring_up(client: &Client, links: Vec<String>) -> Result<u8, Failure> {
     .await
 }
 
-/// Returns the API path segments for a subresource of a link, such as `impairment`.
-fn path<'a>(link: &'a str, part: &'a str) -> [&'a str; 5] {
+/// Returns the API path segments for the state of a link.
+fn path(link: &str) -> [&str; 5] {
     let (container, interface) = link_parts(link);
-    ["containers", container, "interfaces", interface, part]
+    ["containers", container, "interfaces", interface, "link"]
 }
 
 #[cfg(test)]
 mod tests {
     use vswitch_proto::api::ImpairmentStats;
+    use vswitch_proto::command::Impairment;
     use vswitch_proto::id::{ContainerId, NetworkId};
 
     use super::*;
