@@ -454,32 +454,6 @@ fn roots_containers_keep_running_and_are_confined_once_they_restart() {
 
 #[test]
 #[ignore = "make test-upgrade builds the earlier programs and runs this test"]
-fn a_topology_file_with_newer_netem_keys_works_before_the_level_is_raised() {
-    let host = Host::new();
-    copy_previous_programs(&host);
-    replace_programs(&host, Version::Previous);
-    let mut lab = Lab::with(host, &[]);
-    lab.ok(&["cluster", "init", "--advertise-addr=127.0.0.1"]);
-    replace_programs(&lab, Version::Current);
-    assert_eq!(lab.term(), 0);
-    lab.start();
-    let link = "{endpoints: ['a:e1', 'b:e1'], netem: [{delay: 5ms, seed: 42, duplicate: 1}]}";
-    let file = format!("{{name: x, topology: {{nodes: {{a: {{}}, b: {{}}}}, links: [{link}]}}}}");
-    fs::write(lab.path("/tmp/x.clab.yml"), file).unwrap();
-    for _ in 0..2 {
-        let has_keys = lab.http("GET", "/v1/cluster/upgrade", "").parsed::<ClusterLevels>().level >= 16;
-        let up = lab.ctl(&["lab", "up", "/tmp/x.clab.yml"]);
-        let warnings = up.stderr.matches("in netem is ignored").count();
-        assert_eq!((up.code, warnings), (0, if has_keys { 0 } else { 2 }), "{up:?}");
-        let shown = lab.ok(&["impair", "ls", "--format={{.asked}}"]);
-        let found = ["delay 5ms", "seed 42\n", "duplicate"].map(|part| shown.contains(part));
-        assert_eq!(found, [true, has_keys, has_keys], "{shown}");
-        lab.ok(&["cluster", "upgrade", "--commit"]);
-    }
-}
-
-#[test]
-#[ignore = "make test-upgrade builds the earlier programs and runs this test"]
 fn rules_are_set_with_the_previous_daemon_and_outlast_it() {
     let host = Host::new();
     copy_previous_programs(&host);

@@ -55,8 +55,7 @@ pub struct UpOptions {
 pub async fn up(client: Client, args: UpOptions) -> Result<Vec<NodeStatus>, Failure> {
     let file = args.file;
     let here = LocalHost::of(&client).await?;
-    let (directory, mut lab, mut warnings) = lock(&client, &file, &here).await?;
-    warnings.extend(lab.limit_netem_to(here.info.protocol_level));
+    let (directory, mut lab, warnings) = lock(&client, &file, &here).await?;
     file.report(&warnings, args.strict)?;
 
     read_env_files(&mut lab)?;

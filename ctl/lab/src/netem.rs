@@ -1,6 +1,6 @@
 //! The `netem` key of a link or of one of its endpoints.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use vswitch_proto::command::{
     Destination, Impairment, ImpairmentError, ImpairmentRule, independent_seed, time_us,
@@ -63,19 +63,6 @@ impl End {
     pub fn unimpaired(&self) -> End {
         End { netem: None, rules: Vec::new(), ..self.clone() }
     }
-
-    /// Drops the settings that need protocol level 17, and returns their keys.
-    fn drop_keys_of_level_17(&mut self) -> Vec<&'static str> {
-        let mut keys = Vec::new();
-        if !std::mem::take(&mut self.rules).is_empty() {
-            keys.push("to");
-        }
-        if let Some(netem) = self.netem.as_mut().filter(|netem| netem.has_queue()) {
-            *netem = Impairment { queue_frames: 0, queue_bytes: 0, ..*netem };
-            keys.push("queue");
-        }
-        keys
-    }
 }
 
 /// The paths of an impairment's files. A relative path starts at the topology file's directory.
@@ -86,54 +73,6 @@ pub struct NetemFiles {
 }
 
 impl Lab {
-    /// Drops the keys that need a higher protocol level than the cluster's `level`, because earlier versions ignored them. Returns a
-    /// warning for each such key.
-    pub fn limit_netem_to(&mut self, level: u8) -> Vec<Problem> {
-        let mut ignored = BTreeSet::new();
-        let ends = self.networks.values_mut().flat_map(|network| network.ends.values_mut());
-        for end in ends {
-            if level < 17 {
-                ignored.extend(end.drop_keys_of_level_17().into_iter().map(|key| (key, 17)));
-            }
-            if level >= 16 {
-                continue;
-            }
-
-            let Some(netem) = end.netem else { continue };
-            let keys = [
-                ("seed", netem.has_topology_seed),
-                ("duplicate", netem.duplicate_ppm > 0),
-                ("reorder", netem.reorder_ppm > 0),
-                ("loss-burst", netem.loss_burst_milliframes > 0),
-                ("jitter-reorders", netem.jitter_reorders),
-                ("codel", netem.codel_target_us > 0),
-                ("schedule", netem.schedule.is_some()),
-                ("trace", netem.trace.is_some()),
-            ];
-            ignored.extend(keys.into_iter().filter_map(|(key, is_used)| is_used.then_some((key, 16))));
-
-            let Impairment {
-                delay_us, jitter_us, loss_ppm, corruption_ppm, bits_per_s, limit_frames, ..
-            } = netem;
-            let kept = Impairment {
-                delay_us,
-                jitter_us,
-                loss_ppm,
-                corruption_ppm,
-                bits_per_s,
-                limit_frames,
-                ..Impairment::default()
-            };
-            (end.netem, end.netem_files) = (kept.check().is_ok().then_some(kept), BTreeMap::new());
-        }
-
-        let remedy = "upgrade every node, and run 'vswitchctl cluster upgrade --commit'";
-        let warning = |(key, level)| {
-            format!("the key '{key}' in netem is ignored below protocol level {level}; {remedy}")
-        };
-        ignored.into_iter().map(|key| Problem::of_file(warning(key))).collect()
-    }
-
     /// Returns warnings about valid settings that are likely to spoil an experiment.
     pub fn netem_pitfalls(&self) -> Vec<String> {
         self.mtu_pitfall().into_iter().chain(self.seed_pitfall()).collect()

@@ -612,35 +612,6 @@ topology:
 }
 
 #[test]
-fn netem_keys_of_level_16_are_ignored_below_it() {
-    let with = |netem: &str| {
-        lab(&format!(
-            "{{name: x, topology: {{nodes: {{a: {{}}, b: {{}}}}, links: [{{endpoints: ['a:e1', 'b:e1'], netem: {netem}}}]}}}}"
-        ))
-    };
-    let ends = |lab: &Lab| {
-        lab.networks.values().flat_map(|network| network.ends.values().cloned()).collect::<Vec<_>>()
-    };
-    let old = "delay: 5ms, jitter: 1ms, loss: 1, corruption: 1, limit: 9";
-    let newer = "reorder: 1, loss-burst: 3, jitter-reorders: true, codel: true, schedule: s, trace: t";
-    for (netem, kept, ignored) in [
-        ("[{rate: 100, seed: 7}, {duplicate: 1}]".into(), "[{rate: 100}]".into(), "duplicate seed"),
-        (
-            format!("{{{old}, {newer}}}"),
-            format!("{{{old}}}"),
-            "codel jitter-reorders loss-burst reorder schedule trace",
-        ),
-    ] {
-        let mut lab = with(&netem);
-        assert!(lab.limit_netem_to(16).is_empty());
-        assert_eq!(ends(&lab), ends(&with(&netem)));
-        let warnings = lab.limit_netem_to(15);
-        let keys: Vec<_> = warnings.iter().filter_map(|warning| warning.message.split('\'').nth(1)).collect();
-        assert_eq!((keys.join(" ").as_str(), ends(&lab)), (ignored, ends(&with(&kept))));
-    }
-}
-
-#[test]
 fn a_queue_without_a_bottleneck_is_ignored_with_a_warning() {
     let file = |netem: &str| {
         format!(
