@@ -9,7 +9,7 @@ use vswitch_cli::client::{ANSWER_TIMEOUT, Call, Client};
 use vswitch_cli::failure::{CONFLICT, Failure, NOT_FOUND, USAGE, complain};
 use vswitch_lab::plan::STARTING_SUFFIX;
 use vswitch_lab::{HOST, bridges, labels};
-use vswitch_proto::api::{ContainerSummary, Info, Network, Port};
+use vswitch_proto::api::{ContainerSummary, Error, Info, Network, Port};
 use vswitch_proto::command::{Destination, Direction};
 
 use crate::{artifacts, directory, remote_nodes};
@@ -215,7 +215,7 @@ async fn refuse_remote_node(client: &Client, name: &str, may_be_network: bool) -
     }
     Err(Failure::new(
         CONFLICT,
-        format_args!("node {name} of lab {lab} is on another host; run this command on {host}"),
+        format_args!("node {name} of lab {lab} is on another host; {} on {host}", Error::ON_OTHER_HOST),
     ))
 }
 

@@ -120,6 +120,13 @@ pub struct Error {
     pub exit_code: Option<u8>,
 }
 
+impl Error {
+    /// Ends the message of a removal that has found no impairment. vswitchctl recognizes it, so it must not change.
+    pub const NOT_IMPAIRED: &str = "see: vswitchctl impair ls";
+    /// Part of each message that sends the user to a container's host. vswitchctl recognizes it, so it must not change.
+    pub const ON_OTHER_HOST: &str = "run this command";
+}
+
 /// Kind of error, which determines the HTTP status and the exit code of `vswitchctl`.
 ///
 /// Later versions may add kinds. Treat an unknown kind as `failed`, as `vswitch-client` does.

@@ -24,7 +24,8 @@ pub enum LookupError {
     #[error("no such object: {0}: see `vswitchctl ps -a` and `vswitchctl network ls`")]
     NoObject(Unknown),
     #[error(
-        "container {container} is on node {node}: run this command there, for example with `ssh {node} vswitchctl ...`"
+        "container {container} is on node {node}: {} there, for example with `ssh {node} vswitchctl ...`",
+        vswitch_proto::api::Error::ON_OTHER_HOST
     )]
     OnOtherNode { container: Name, node: Name },
     #[error("the host is not connected to a network: see `vswitchctl network connect --help`")]

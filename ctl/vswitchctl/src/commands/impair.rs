@@ -8,7 +8,7 @@ use vswitch_deploy::{
     AbsentNodes, ImpairmentFiles, containers, impairments, resolve_destinations, resolve_either_end,
     resolve_links, upload_impairment_file,
 };
-use vswitch_proto::api::{ContainerSummary, Impaired, ImpairmentTarget, SetImpairments};
+use vswitch_proto::api::{ContainerSummary, Error, Impaired, ImpairmentTarget, SetImpairments};
 use vswitch_proto::command::{Destination, Direction, list_destinations};
 
 use super::each;
@@ -114,7 +114,7 @@ fn removal(targets: &[ImpairmentTarget]) -> Call {
 
 /// Whether a removal has failed only because there was nothing to remove.
 fn is_unimpaired(failure: &Failure) -> bool {
-    failure.is_not_found() && failure.to_string().ends_with("see: vswitchctl impair ls")
+    failure.is_not_found() && failure.to_string().ends_with(Error::NOT_IMPAIRED)
 }
 
 /// Removes the impairment of each target by itself, so that a target that no longer exists does not keep the others impaired.

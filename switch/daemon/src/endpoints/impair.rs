@@ -143,7 +143,7 @@ pub async fn remove(change: Change<'_>, targets: Vec<ImpairmentTarget>) -> Resul
         };
         if selected.is_empty() {
             let to = list_destinations(&to);
-            let message = format!("{} has no rule to {to}; see: vswitchctl impair ls", target.container);
+            let message = format!("{} has no rule to {to}; {}", target.container, Error::NOT_IMPAIRED);
             missing.push(error(ErrorKind::NotFound, message));
         }
 

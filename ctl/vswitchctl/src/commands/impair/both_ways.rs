@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use vswitch_deploy::{name_in_rules, resolve_destinations, resolve_links};
 use vswitch_lab::HOST;
-use vswitch_proto::api::{Container, ContainerSummary, ImpairmentTarget};
+use vswitch_proto::api::{Container, ContainerSummary, Error, ImpairmentTarget};
 use vswitch_proto::command::Destination;
 
 use crate::client::{Call, Client};
@@ -112,7 +112,7 @@ async fn find(client: &Client, all: &[ContainerSummary], reference: &str) -> Res
 
 /// Whether a failure sends the user to the host of a container or a lab node.
 fn is_on_other_host(failure: &Failure) -> bool {
-    failure.to_string().contains("run this command")
+    failure.to_string().contains(Error::ON_OTHER_HOST)
 }
 
 fn refuse_other_host(reference: &str) -> Failure {

@@ -56,7 +56,7 @@ impl Edit {
     /// `label` is the link in messages, and `file` has the settings of its topology file.
     fn apply(&self, label: &str, link: &mut Link, file: &mut Netem) -> Result<(), Error> {
         let missing =
-            |what: &str| error(ErrorKind::NotFound, format!("{label} {what}; see: vswitchctl impair ls"));
+            |what: &str| error(ErrorKind::NotFound, format!("{label} {what}; {}", Error::NOT_IMPAIRED));
         let invalid = |mistake: RuleError| error(ErrorKind::Invalid, format!("{label}: {mistake}"));
 
         match self {
