@@ -2,16 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use vswitch_dataplane::worker::RuleId;
+use vswitch_dataplane::worker::{PortImpairmentStats, RuleId};
 use vswitch_proto::api::{Impaired, ImpairmentStats};
-use vswitch_proto::command::{Attachment, Impairment, ImpairmentRule, MeasuredRate, Percent, Time};
+use vswitch_proto::command::{Attachment, Impairment, MeasuredRate, Percent, Time};
 use vswitch_proto::text::natural_key;
 
 use crate::endpoints::impair::layers::{self, Layers};
 use crate::endpoints::link::{Link, Links};
 use crate::host::interface::impairment;
 use crate::shared::impairment_files::limit_warning;
-use crate::shared::overridden_netem::Netem;
 use crate::shared::{Daemon, now_ms};
 use vswitch_state::{Snapshot, View, impairment_rules};
 
@@ -52,9 +51,9 @@ fn is_listed(link: &Attachment) -> bool {
 /// Returns the rows of one interface: its outbound impairment, its rules and its inbound impairment. A link that is down is listed
 /// with its outbound direction. The topology file's settings come before the user's.
 fn describe(daemon: &Daemon, seen: &Snapshot, links: &Links, link: &Link) -> Option<Vec<Impaired>> {
-    let Link { network, inbound_impairment, rules, is_down, .. } = link;
-    let Layers { file, user } = Layers::of(link, layers::of_file(daemon, link));
-    if file == Netem::default() && user == Netem::default() && inbound_impairment.is_none() && !is_down {
+    let Link { network, inbound_impairment, is_down, .. } = link;
+    let layers = Layers::of(link, layers::of_file(daemon, link));
+    if layers == Layers::default() && inbound_impairment.is_none() && !is_down {
         return None;
     }
 
@@ -92,6 +91,22 @@ fn describe(daemon: &Daemon, seen: &Snapshot, links: &Links, link: &Link) -> Opt
             stats,
         }
     };
+
+    let mut rows = outbound_rows(seen.view(), link, &layers, &stats, row);
+    if let Some(impairment) = inbound_impairment {
+        rows.push(Impaired { inbound: true, ..row(*impairment, stats.inbound, Impaired::USER) });
+    }
+    Some(rows)
+}
+
+/// Returns the rows of both layers. `row` describes an impairment, given its counters and its source.
+fn outbound_rows(
+    view: View<'_>,
+    link: &Link,
+    Layers { file, user }: &Layers,
+    stats: &PortImpairmentStats,
+    row: impl Fn(Impairment, ImpairmentStats, &str) -> Impaired,
+) -> Vec<Impaired> {
     let overridden = |impairment| Impaired {
         overridden: true,
         ..row(impairment, ImpairmentStats::default(), Impaired::FILE)
@@ -100,48 +115,39 @@ fn describe(daemon: &Daemon, seen: &Snapshot, links: &Links, link: &Link) -> Opt
     let mut rows = Vec::new();
     match (file.impairment, user.impairment) {
         (Some(own), None) => rows.push(row(own, stats.outbound, Impaired::FILE)),
-        (None, None) if !is_down => {}
+        (None, None) if !link.is_down => {}
         (of_file, own) => {
             rows.extend(of_file.map(overridden));
             rows.push(row(own.unwrap_or_default(), stats.outbound, Impaired::USER));
         }
     }
 
+    let addresses = impairment_rules::addresses_by_name(view, &link.rules);
+    let has_addresses = view.network(&link.network).is_some_and(|network| !network.pools.is_empty());
     let of_file = file.rules.iter().map(|rule| (rule, Impaired::FILE));
     for (rule, source) in of_file.chain(user.rules.iter().map(|rule| (rule, Impaired::USER))) {
-        let mut row = if rules.contains(rule) {
+        let mut row = if link.rules.contains(rule) {
             row(rule.impairment, stats.rules.get(&RuleId::of(rule)).copied().unwrap_or_default(), source)
         } else if source == Impaired::FILE {
             overridden(rule.impairment)
         } else {
             row(rule.impairment, ImpairmentStats::default(), source)
         };
-        if row.warning.is_empty() {
-            row.warning = rule_warning(seen.view(), link, rule).unwrap_or_default();
+
+        if row.warning.is_empty() && link.is_kept {
+            row.warning =
+                "the container is stopped or disconnected; the rule applies again when it is back".into();
+        }
+        if row.warning.is_empty()
+            && has_addresses
+            && let Some(name) = rule.names().find(|name| !addresses.contains_key(name))
+        {
+            row.warning =
+                format!("no container named {name} is running; the rule applies to it when it starts");
         }
         rows.push(Impaired { to: rule.to.clone(), ..row });
     }
-
-    if let Some(impairment) = inbound_impairment {
-        rows.push(Impaired { inbound: true, ..row(*impairment, stats.inbound, Impaired::USER) });
-    }
-    Some(rows)
-}
-
-/// Returns a warning if a rule waits for its container, or for one that it names.
-fn rule_warning(view: View<'_>, link: &Link, rule: &ImpairmentRule) -> Option<String> {
-    if link.is_kept {
-        return Some(
-            "the container is stopped or disconnected; the rule applies again when it is back".into(),
-        );
-    }
-    if view.network(&link.network).is_some_and(|network| network.pools.is_empty()) {
-        return None;
-    }
-
-    let addresses = impairment_rules::addresses_by_name(view, std::slice::from_ref(rule));
-    let name = rule.names().find(|name| !addresses.contains_key(name))?;
-    Some(format!("no container named {name} is running; the rule applies to it when it starts"))
+    rows
 }
 
 fn asked(impairment: &Impairment, is_down: bool) -> String {
