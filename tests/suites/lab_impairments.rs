@@ -326,7 +326,7 @@ fn fail_to_recreate(lab: &Lab, commands: &[&str]) -> String {
 fn a_partition_that_keeps_a_node_from_starting_can_be_healed() {
     let lab = Lab::new();
     up(&lab, DEPENDENT);
-    run(&lab, "impair set app --to db --delay 2ms");
+    run(&lab, "impair set app:eth0 --to db --delay 2ms");
     let delay = listed(&lab);
     run(&lab, "impair set app --to db --loss 100%");
     run(&lab, "kill app");
@@ -354,8 +354,8 @@ fn running_nodes_are_healed_first_and_the_advice_says_what_else_it_removes() {
     up(&lab, DEPENDENT);
     let commands = [
         "impair set app:eth0 db:eth1 --delay 1ms",
-        "impair set app --to db --delay 2ms",
-        "impair set app --to db --loss 100%",
+        "impair set app:eth0 --to db --delay 2ms",
+        "impair set app:eth0 --to db --loss 100%",
     ];
 
     let messages = fail_to_recreate(&lab, &commands);

@@ -454,6 +454,35 @@ fn roots_containers_keep_running_and_are_confined_once_they_restart() {
 
 #[test]
 #[ignore = "make test-upgrade builds the earlier programs and runs this test"]
+fn a_lab_of_the_previous_version_gets_its_netem_back_when_it_is_healed() {
+    let host = Host::new();
+    copy_previous_programs(&host);
+    replace_programs(&host, Version::Previous);
+    let mut lab = Lab::with(host, &[]);
+    let link = "{endpoints: ['a:e1', 'b:e1'], netem: {delay: 20ms}}";
+    let file = format!("{{name: x, topology: {{nodes: {{a: {{}}, b: {{}}}}, links: [{link}]}}}}");
+    fs::write(lab.path("/tmp/x.clab.yml"), file).unwrap();
+    lab.ok(&["lab", "up", "/tmp/x.clab.yml"]);
+    lab.ok(&["impair", "set", "a:e1", "--loss=100%"]);
+    let nodes = lab.ok(&["ps", "-q"]);
+
+    replace_programs(&lab, Version::Current);
+    assert_eq!(lab.term(), 0);
+    lab.start();
+    let listed = || lab.ok(&["impair", "ls", "--format={{.source}} {{.delay_us}}"]);
+    lab.ok(&["impair", "set", "b:e1", "--loss=100%"]);
+    lab.ok(&["impair", "rm", "b:e1"]);
+    assert_eq!(listed(), "user 0\nfile 20000\n");
+
+    // The previous daemon has forgotten the delay beneath the first cut.
+    lab.ok(&["lab", "up", "/tmp/x.clab.yml"]);
+    assert_eq!((listed().as_str(), lab.ok(&["ps", "-q"])), ("user 0\nfile 20000\n", nodes));
+    lab.ok(&["impair", "rm", "a:e1"]);
+    assert_eq!(listed(), "file 20000\nfile 20000\n");
+}
+
+#[test]
+#[ignore = "make test-upgrade builds the earlier programs and runs this test"]
 fn rules_are_set_with_the_previous_daemon_and_outlast_it() {
     let host = Host::new();
     copy_previous_programs(&host);

@@ -15,8 +15,8 @@ use super::model::{
     ALL, BRIDGE, Model, Path, WIRE, WIRE_ENDS, container, host_of, link_address, networks_of,
 };
 
-/// The multicast group of all hosts, and the broadcast address.
-const GROUPS: [Ipv4Addr; 2] = [Ipv4Addr::new(224, 0, 0, 1), Ipv4Addr::BROADCAST];
+const MULTICAST: Ipv4Addr = Ipv4Addr::new(239, 1, 2, 3);
+const GROUPS: [Ipv4Addr; 2] = [MULTICAST, Ipv4Addr::BROADCAST];
 
 pub fn list(cluster: &Cluster, model: &Model) {
     let mut listed = Vec::new();
@@ -116,6 +116,9 @@ impl Peer {
         let netns = lab.netns(&container(name));
         let endpoints = lab.inspect(&container(name)).network_settings.networks;
 
+        let socket = inside(&netns, || UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port))).unwrap();
+        socket.set_nonblocking(true).unwrap();
+
         let mut addresses = BTreeMap::new();
         let mut senders = BTreeMap::new();
         for network in networks_of(name) {
@@ -126,15 +129,16 @@ impl Peer {
                 [&endpoint.ip_address, &endpoint.global_ipv6_address].map(|ip| ip.parse().unwrap()).into()
             };
 
-            let sender = inside(&netns, || UdpSocket::bind((own[0], 0))).unwrap();
+            let IpAddr::V4(ipv4) = own[0] else { unreachable!("the IPv4 address is first") };
+            socket.join_multicast_v4(&MULTICAST, &ipv4).unwrap();
+
+            let sender = inside(&netns, || UdpSocket::bind((ipv4, 0))).unwrap();
             sender.set_broadcast(true).unwrap();
             sender.set_nonblocking(true).unwrap();
             senders.insert(network, sender);
             addresses.insert(network, own);
         }
 
-        let socket = inside(&netns, || UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port))).unwrap();
-        socket.set_nonblocking(true).unwrap();
         Peer { addresses, socket, senders }
     }
 
