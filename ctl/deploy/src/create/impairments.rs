@@ -166,10 +166,10 @@ impl Creator {
         let earlier = status.map(|status| self.settings(status, |_| true)).unwrap_or_default();
 
         for network in networks {
-            let mut end = self.impaired_end(&node.name, network, remover);
+            let end = &self.lab.networks[network].ends[&node.name];
             let mut edited = end.unimpaired();
             for setting in earlier.iter().filter(|setting| setting.network == *network) {
-                let Some(replaced) = setting.replaced_by(&end, &earlier) else { continue };
+                let Some(replaced) = setting.replaced_by(end, &earlier) else { continue };
                 match replaced.rule() {
                     Some(rule) => {
                         edited.rules.extend(end.rules.iter().find(|own| own.to == rule.to).cloned())
@@ -178,14 +178,16 @@ impl Creator {
                 }
                 self.report_replaced(&node.name, &replaced);
             }
+
+            let mut wanted = self.impaired_end(&node.name, network, remover);
             if let Some(status) = status {
-                add_removals(&mut end, status, network);
+                add_removals(&mut wanted, end, status, network);
             }
 
             let start_ms = impairments::now_ms();
             let replacements = impairments::set_end(&container, network, &edited, start_ms).into_iter();
             let replacements = replacements.map(|call| call.query("replace", "true"));
-            for call in replacements.chain(impairments::set_end(&container, network, &end, start_ms)) {
+            for call in replacements.chain(impairments::set_end(&container, network, &wanted, start_ms)) {
                 // The daemon's warnings begin with the temporary name of the node's container.
                 let place = format!("{container}:{network}");
                 for warning in self.client.perform_for_warnings(call).await? {
@@ -223,14 +225,14 @@ impl Creator {
 }
 
 /// Adds settings that impair nothing, which remove those of an earlier `lab up` that the topology file no longer has.
-fn add_removals(end: &mut End, status: &NodeStatus, network: &Name) {
+fn add_removals(end: &mut End, of_file: &End, status: &NodeStatus, network: &Name) {
     let removal = Impairment { has_topology_seed: true, ..Impairment::default() };
     if status.impairments.get(network).is_some_and(Impairment::is_of_lab) {
         end.netem.get_or_insert(removal);
     }
 
     for rule in status.rules.get(network).into_iter().flatten() {
-        if rule.impairment.is_of_lab() && end.impairment_to(&rule.to).is_none() {
+        if rule.impairment.is_of_lab() && of_file.impairment_to(&rule.to).is_none() {
             end.rules.insert(0, ImpairmentRule::new(rule.to.clone(), removal));
         }
     }
