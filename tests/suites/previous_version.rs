@@ -11,7 +11,7 @@ use std::time::Duration;
 use std::{env, fs};
 
 use anyhow::ensure;
-use vswitch_proto::api::{self, ClusterLevels};
+use vswitch_proto::api::ClusterLevels;
 use vswitch_proto::stored::NEWEST;
 use vswitch_tests::cluster::{address, daemon};
 use vswitch_tests::ctl::assert_says;
@@ -448,28 +448,31 @@ fn roots_containers_keep_running_and_are_confined_once_they_restart() {
 
 #[test]
 #[ignore = "make test-upgrade builds the earlier programs and runs this test"]
-fn a_topology_file_with_newer_netem_keys_works_before_the_level_is_raised() {
+fn a_lab_of_the_previous_version_gets_its_netem_back_when_it_is_healed() {
     let host = Host::new();
     copy_previous_programs(&host);
     replace_programs(&host, Version::Previous);
     let mut lab = Lab::with(host, &[]);
-    lab.ok(&["cluster", "init", "--advertise-addr=127.0.0.1"]);
+    let link = "{endpoints: ['a:e1', 'b:e1'], netem: {delay: 20ms}}";
+    let file = format!("{{name: x, topology: {{nodes: {{a: {{}}, b: {{}}}}, links: [{link}]}}}}");
+    fs::write(lab.path("/tmp/x.clab.yml"), file).unwrap();
+    lab.ok(&["lab", "up", "/tmp/x.clab.yml"]);
+    lab.ok(&["impair", "set", "a:e1", "--loss=100%"]);
+    let nodes = lab.ok(&["ps", "-q"]);
+
     replace_programs(&lab, Version::Current);
     assert_eq!(lab.term(), 0);
     lab.start();
-    let link = "{endpoints: ['a:e1', 'b:e1'], netem: [{delay: 5ms, seed: 42, duplicate: 1}]}";
-    let file = format!("{{name: x, topology: {{nodes: {{a: {{}}, b: {{}}}}, links: [{link}]}}}}");
-    fs::write(lab.path("/tmp/x.clab.yml"), file).unwrap();
-    for _ in 0..2 {
-        let has_keys = lab.http("GET", "/v1/cluster/upgrade", "").parsed::<ClusterLevels>().level >= 16;
-        let up = lab.ctl(&["lab", "up", "/tmp/x.clab.yml"]);
-        let warnings = up.stderr.matches("in netem is ignored").count();
-        assert_eq!((up.code, warnings), (0, if has_keys { 0 } else { 2 }), "{up:?}");
-        let shown = lab.ok(&["impair", "ls", "--format={{.asked}}"]);
-        let found = ["delay 5ms", "seed 42\n", "duplicate"].map(|part| shown.contains(part));
-        assert_eq!(found, [true, has_keys, has_keys], "{shown}");
-        lab.ok(&["cluster", "upgrade", "--commit"]);
-    }
+    let listed = || lab.ok(&["impair", "ls", "--format={{.source}} {{.delay_us}}"]);
+    lab.ok(&["impair", "set", "b:e1", "--loss=100%"]);
+    lab.ok(&["impair", "rm", "b:e1"]);
+    assert_eq!(listed(), "user 0\nfile 20000\n");
+
+    // The previous daemon has forgotten the delay beneath the first cut.
+    lab.ok(&["lab", "up", "/tmp/x.clab.yml"]);
+    assert_eq!((listed().as_str(), lab.ok(&["ps", "-q"])), ("user 0\nfile 20000\n", nodes));
+    lab.ok(&["impair", "rm", "a:e1"]);
+    assert_eq!(listed(), "file 20000\nfile 20000\n");
 }
 
 #[test]
@@ -485,13 +488,7 @@ fn rules_are_set_with_the_previous_daemon_and_outlast_it() {
 
     // Only vswitchctl is new here.
     replace_programs(&lab, Version::Current);
-    if lab.http("GET", "/v1/version", "").parsed::<api::Version>().newest_level < Some(17) {
-        impair_without_rules(&mut lab);
-        return;
-    }
-
-    let short = lab.ctl(&["impair", "set", "a", "--to=b", "--loss=100%"]);
-    assert!(short.code == 0 || short.stderr.contains("too old to choose the interfaces of a"), "{short:?}");
+    lab.ok(&["impair", "set", "a", "--to=b", "--loss=100%"]);
     lab.ok(&["impair", "set", "a:eth0", "b:eth0", "--to=a,b", "--loss=100%"]);
     lab.ok(&["impair", "set", "b:eth0", "--delay=1ms"]);
     lab.ok(&["impair", "rm", "b:eth0", "--to=a,b"]);
@@ -502,23 +499,6 @@ fn rules_are_set_with_the_previous_daemon_and_outlast_it() {
     lab.start();
     lab.assert_cannot_reach("a", &lab.address("b", "bridge"));
     lab.ok(&["impair", "rm", "a", "--to=a,b"]);
-    if short.code == 0 {
-        lab.ok(&["impair", "rm", "a", "--to=b"]);
-    }
-    lab.assert_reaches("a", "b");
-}
-
-/// A daemon before 0.6.0 refuses rules, but takes the impairment of a whole interface.
-fn impair_without_rules(lab: &mut Lab) {
-    lab.fails(&["impair", "set", "a:eth0", "--to=b", "--loss=100%"], 3);
-    assert_eq!(lab.ok(&["impair", "ls", "-q"]), "");
-    lab.ok(&["impair", "set", "a:eth0", "b:eth0", "--loss=100%"]);
-    lab.ok(&["impair", "rm", "b:eth0"]);
-    assert_eq!(lab.ok(&["impair", "ls", "-q"]), "a:eth0\n");
-
-    assert_eq!(lab.term(), 0);
-    lab.start();
-    lab.assert_cannot_reach("a", &lab.address("b", "bridge"));
-    lab.ok(&["impair", "rm", "a:eth0"]);
+    lab.ok(&["impair", "rm", "a", "--to=b"]);
     lab.assert_reaches("a", "b");
 }

@@ -54,7 +54,9 @@ pub async fn down(client: Client, selector: &Selector, force: bool, cleanup: boo
 
     FailedNodes::of(&here.labs, &lab).clear();
 
-    let is_empty = |state: &HostState| state.found.nodes.is_empty() && state.found.networks.is_empty();
+    let is_empty = |state: &HostState| {
+        state.found.nodes.is_empty() && state.found.networks.is_empty() && !state.has_kept_impairments
+    };
     if state.values().all(is_empty) && deletions.is_empty() && coordinator.unreachable.is_empty() {
         set_hosts(&here.labs, &lab, &[].into())?;
         if forgotten.is_empty() && !cleanup {

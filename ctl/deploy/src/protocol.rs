@@ -186,6 +186,9 @@ pub struct HostState {
     /// A name of the defined lab that also leads to a node of another lab.
     #[serde(default)]
     pub shared_name: Option<SharedName>,
+    /// Whether the host keeps impairments for absent nodes. Only commands that lock the lab ask.
+    #[serde(default)]
+    pub has_kept_impairments: bool,
 }
 
 impl HostState {

@@ -1,6 +1,6 @@
 //! The `netem` key of a link or of one of its endpoints.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use vswitch_proto::command::{
     Destination, Impairment, ImpairmentError, ImpairmentRule, independent_seed, time_us,
@@ -26,10 +26,6 @@ const KEYS: [&str; 9] = [
     "rules",
 ];
 
-/// The seeds that `lab up` draws are this number plus a smaller one. That distinguishes their impairments from those that the user
-/// has set, in a way that every version of vswitchd can store.
-const DRAWN_SEEDS: u64 = 1 << 48;
-
 /// The MTU that published experiments and traces assume.
 const ETHERNET_MTU: u32 = 1500;
 
@@ -48,6 +44,14 @@ impl End {
         self.netem.iter().chain(self.rules.iter().map(|rule| &rule.impairment))
     }
 
+    /// Returns the impairment of the rule with these destinations, or without any, the interface's own.
+    pub fn impairment_to(&self, to: &[Destination]) -> Option<&Impairment> {
+        if to.is_empty() {
+            return self.netem.as_ref();
+        }
+        self.rules.iter().find(|rule| rule.to == to).map(|rule| &rule.impairment)
+    }
+
     /// Like [`End::impairments`], with the files of each.
     pub fn impairments_mut(&mut self) -> impl Iterator<Item = (&mut Impairment, NetemFiles)> {
         let own = self.netem.iter_mut().map(|netem| (netem, &[][..]));
@@ -59,19 +63,6 @@ impl End {
     pub fn unimpaired(&self) -> End {
         End { netem: None, rules: Vec::new(), ..self.clone() }
     }
-
-    /// Drops the settings that need protocol level 17, and returns their keys.
-    fn drop_keys_of_level_17(&mut self) -> Vec<&'static str> {
-        let mut keys = Vec::new();
-        if !std::mem::take(&mut self.rules).is_empty() {
-            keys.push("to");
-        }
-        if let Some(netem) = self.netem.as_mut().filter(|netem| netem.has_queue()) {
-            *netem = Impairment { queue_frames: 0, queue_bytes: 0, ..*netem };
-            keys.push("queue");
-        }
-        keys
-    }
 }
 
 /// The paths of an impairment's files. A relative path starts at the topology file's directory.
@@ -82,54 +73,6 @@ pub struct NetemFiles {
 }
 
 impl Lab {
-    /// Drops the keys that need a higher protocol level than the cluster's `level`, because earlier versions ignored them. Returns a
-    /// warning for each such key.
-    pub fn limit_netem_to(&mut self, level: u8) -> Vec<Problem> {
-        let mut ignored = BTreeSet::new();
-        let ends = self.networks.values_mut().flat_map(|network| network.ends.values_mut());
-        for end in ends {
-            if level < 17 {
-                ignored.extend(end.drop_keys_of_level_17().into_iter().map(|key| (key, 17)));
-            }
-            if level >= 16 {
-                continue;
-            }
-
-            let Some(netem) = end.netem else { continue };
-            let keys = [
-                ("seed", netem.has_topology_seed),
-                ("duplicate", netem.duplicate_ppm > 0),
-                ("reorder", netem.reorder_ppm > 0),
-                ("loss-burst", netem.loss_burst_milliframes > 0),
-                ("jitter-reorders", netem.jitter_reorders),
-                ("codel", netem.codel_target_us > 0),
-                ("schedule", netem.schedule.is_some()),
-                ("trace", netem.trace.is_some()),
-            ];
-            ignored.extend(keys.into_iter().filter_map(|(key, is_used)| is_used.then_some((key, 16))));
-
-            let Impairment {
-                delay_us, jitter_us, loss_ppm, corruption_ppm, bits_per_s, limit_frames, ..
-            } = netem;
-            let kept = Impairment {
-                delay_us,
-                jitter_us,
-                loss_ppm,
-                corruption_ppm,
-                bits_per_s,
-                limit_frames,
-                ..Impairment::default()
-            };
-            (end.netem, end.netem_files) = (kept.check().is_ok().then_some(kept), BTreeMap::new());
-        }
-
-        let remedy = "upgrade every node, and run 'vswitchctl cluster upgrade --commit'";
-        let warning = |(key, level)| {
-            format!("the key '{key}' in netem is ignored below protocol level {level}; {remedy}")
-        };
-        ignored.into_iter().map(|key| Problem::of_file(warning(key))).collect()
-    }
-
     /// Returns warnings about valid settings that are likely to spoil an experiment.
     pub fn netem_pitfalls(&self) -> Vec<String> {
         self.mtu_pitfall().into_iter().chain(self.seed_pitfall()).collect()
@@ -170,7 +113,7 @@ impl Lab {
     pub fn draw_seeds(&mut self, mut random: impl FnMut() -> u64) {
         let ends = self.networks.values_mut().flat_map(|network| network.ends.values_mut());
         for (netem, _) in ends.flat_map(End::impairments_mut).filter(|(netem, _)| !netem.has_topology_seed) {
-            netem.seed = DRAWN_SEEDS + random() % DRAWN_SEEDS;
+            netem.seed = Impairment::DRAWN_SEEDS + random() % Impairment::DRAWN_SEEDS;
         }
     }
 }
@@ -180,14 +123,9 @@ fn depends_on_mtu(netem: &Impairment) -> bool {
     !netem.is_partition() && (has_losses || netem.bits_per_s > 0 || netem.has_file())
 }
 
-/// Whether `lab up` has set an impairment, rather than the user.
-pub fn is_of_lab(found: &Impairment) -> bool {
-    found.has_topology_seed || found.seed / DRAWN_SEEDS == 1
-}
-
 /// Like [`is_current`], for the rules of an interface.
 pub fn are_rules_current(wanted: &[ImpairmentRule], found: &[ImpairmentRule]) -> bool {
-    let found: Vec<_> = found.iter().filter(|rule| is_of_lab(&rule.impairment)).collect();
+    let found: Vec<_> = found.iter().filter(|rule| rule.impairment.is_of_lab()).collect();
     wanted.len() == found.len()
         && wanted.iter().zip(found).all(|(wanted, found)| {
             wanted.to == found.to && is_current(Some(&wanted.impairment), Some(&found.impairment))
@@ -199,9 +137,10 @@ pub fn are_rules_current(wanted: &[ImpairmentRule], found: &[ImpairmentRule]) ->
 pub fn is_current(wanted: Option<&Impairment>, found: Option<&Impairment>) -> bool {
     let settings = |netem: &Impairment| Impairment {
         seed: if netem.has_topology_seed { netem.seed } else { 0 },
+        set_at_ms: 0,
         ..*netem
     };
-    let of_lab = found.filter(|found| is_of_lab(found));
+    let of_lab = found.filter(|found| found.is_of_lab());
     wanted.map(settings) == of_lab.map(settings)
 }
 

@@ -2,16 +2,17 @@
 
 use std::collections::BTreeSet;
 
-use vswitch_dataplane::worker::RuleId;
+use vswitch_dataplane::worker::{PortImpairmentStats, RuleId};
 use vswitch_proto::api::{Impaired, ImpairmentStats};
 use vswitch_proto::command::{Attachment, Impairment, MeasuredRate, Percent, Time};
 use vswitch_proto::text::natural_key;
 
+use crate::endpoints::impair::layers::{self, Layers};
 use crate::endpoints::link::{Link, Links};
 use crate::host::interface::impairment;
 use crate::shared::impairment_files::limit_warning;
 use crate::shared::{Daemon, now_ms};
-use vswitch_state::{Snapshot, impairment_rules};
+use vswitch_state::{Snapshot, View, impairment_rules};
 
 /// Step to which measured percentages are rounded down, in parts per million. This gives two decimal places.
 const SHOWN_PPM: u64 = 100;
@@ -21,7 +22,9 @@ pub fn impairments(daemon: &Daemon) -> Vec<Impaired> {
     let seen = daemon.snapshot();
     let mut containers: BTreeSet<_> = seen.local.kept_rules().iter().map(|kept| kept.container).collect();
     for container in seen.local.containers() {
-        if container.attachments.iter().any(is_listed) {
+        let is_overridden =
+            |link: &Attachment| daemon.overridden_netem.get(&container.id, &link.network).is_some();
+        if container.attachments.iter().any(|link| is_listed(link) || is_overridden(link)) {
             containers.insert(*container.shown_id());
         }
     }
@@ -46,10 +49,11 @@ fn is_listed(link: &Attachment) -> bool {
 }
 
 /// Returns the rows of one interface: its outbound impairment, its rules and its inbound impairment. A link that is down is listed
-/// with its outbound direction.
+/// with its outbound direction. The topology file's settings come before the user's.
 fn describe(daemon: &Daemon, seen: &Snapshot, links: &Links, link: &Link) -> Option<Vec<Impaired>> {
-    let Link { network, impairment, inbound_impairment, rules, is_down, .. } = link;
-    if impairment.is_none() && inbound_impairment.is_none() && rules.is_empty() && !is_down {
+    let Link { network, inbound_impairment, is_down, .. } = link;
+    let layers = Layers::of(link, layers::of_file(daemon, link));
+    if layers == Layers::default() && inbound_impairment.is_none() && !is_down {
         return None;
     }
 
@@ -62,7 +66,7 @@ fn describe(daemon: &Daemon, seen: &Snapshot, links: &Links, link: &Link) -> Opt
     let stats = interface.and_then(|interface| impairment::stats(daemon, interface.port)).unwrap_or_default();
     let time_ms = now_ms();
 
-    let row = |impairment: Impairment, stats: ImpairmentStats| {
+    let row = |impairment: Impairment, stats: ImpairmentStats, source: &str| {
         let failure = daemon.impairment_files.failure(&impairment);
         Impaired {
             container: links.name.clone(),
@@ -78,6 +82,8 @@ fn describe(daemon: &Daemon, seen: &Snapshot, links: &Links, link: &Link) -> Opt
             asked: asked(&impairment, *is_down),
             achieved: achieved(&impairment, &stats),
             file_lost: failure.is_some(),
+            source: source.into(),
+            overridden: false,
             warning: failure
                 .or_else(|| capped(daemon, &impairment, &stats, mtu))
                 .unwrap_or_else(|| overload(&stats)),
@@ -86,19 +92,54 @@ fn describe(daemon: &Daemon, seen: &Snapshot, links: &Links, link: &Link) -> Opt
         }
     };
 
+    let mut rows = outbound_rows(seen.view(), link, &layers, &stats, row);
+    if let Some(impairment) = inbound_impairment {
+        rows.push(Impaired { inbound: true, ..row(*impairment, stats.inbound, Impaired::USER) });
+    }
+    Some(rows)
+}
+
+/// Returns the rows of both layers. `row` describes an impairment, given its counters and its source.
+fn outbound_rows(
+    view: View<'_>,
+    link: &Link,
+    Layers { file, user }: &Layers,
+    stats: &PortImpairmentStats,
+    row: impl Fn(Impairment, ImpairmentStats, &str) -> Impaired,
+) -> Vec<Impaired> {
+    let overridden = |impairment| Impaired {
+        overridden: true,
+        ..row(impairment, ImpairmentStats::default(), Impaired::FILE)
+    };
+
     let mut rows = Vec::new();
-    if impairment.is_some() || *is_down {
-        rows.push(row(impairment.unwrap_or_default(), stats.outbound));
+    match (file.impairment, user.impairment) {
+        (Some(own), None) => rows.push(row(own, stats.outbound, Impaired::FILE)),
+        (None, None) if !link.is_down => {}
+        (of_file, own) => {
+            rows.extend(of_file.map(overridden));
+            rows.push(row(own.unwrap_or_default(), stats.outbound, Impaired::USER));
+        }
     }
 
-    let addresses = impairment_rules::addresses_by_name(seen.view(), rules);
-    for rule in rules {
-        let mut row = row(rule.impairment, stats.rules.get(&RuleId::of(rule)).copied().unwrap_or_default());
+    let addresses = impairment_rules::addresses_by_name(view, &link.rules);
+    let has_addresses = view.network(&link.network).is_some_and(|network| !network.pools.is_empty());
+    let of_file = file.rules.iter().map(|rule| (rule, Impaired::FILE));
+    for (rule, source) in of_file.chain(user.rules.iter().map(|rule| (rule, Impaired::USER))) {
+        let mut row = if link.rules.contains(rule) {
+            row(rule.impairment, stats.rules.get(&RuleId::of(rule)).copied().unwrap_or_default(), source)
+        } else if source == Impaired::FILE {
+            overridden(rule.impairment)
+        } else {
+            row(rule.impairment, ImpairmentStats::default(), source)
+        };
+
         if row.warning.is_empty() && link.is_kept {
             row.warning =
                 "the container is stopped or disconnected; the rule applies again when it is back".into();
         }
         if row.warning.is_empty()
+            && has_addresses
             && let Some(name) = rule.names().find(|name| !addresses.contains_key(name))
         {
             row.warning =
@@ -106,15 +147,12 @@ fn describe(daemon: &Daemon, seen: &Snapshot, links: &Links, link: &Link) -> Opt
         }
         rows.push(Impaired { to: rule.to.clone(), ..row });
     }
-
-    if let Some(impairment) = inbound_impairment {
-        rows.push(Impaired { inbound: true, ..row(*impairment, stats.inbound) });
-    }
-    Some(rows)
+    rows
 }
 
 fn asked(impairment: &Impairment, is_down: bool) -> String {
     match impairment.to_string() {
+        settings if settings.is_empty() && !is_down => "none".into(),
         settings if !is_down => settings,
         settings if settings.is_empty() => "link down".into(),
         settings => format!("link down, {settings}"),
@@ -130,14 +168,24 @@ fn capped(daemon: &Daemon, impairment: &Impairment, stats: &ImpairmentStats, mtu
 }
 
 /// Returns a warning if vswitchd lost frames, or was late for more than 1% of them. Otherwise, returns an empty string.
-fn overload(&ImpairmentStats { missed, late, released, .. }: &ImpairmentStats) -> String {
+fn overload(stats: &ImpairmentStats) -> String {
+    let &ImpairmentStats { missed, late, late_ns, late_max_ns, released, .. } = stats;
     if missed == 0 && late * 100 <= released {
         return String::new();
     }
-    format!(
-        "vswitchd could not keep up: it missed {missed} frames, and forwarded {late} of {released} late; send less traffic, or \
-         free a CPU"
-    )
+
+    let mut lateness = format!("forwarded {late} of {released} frames late");
+    if let Some(mean_ns) = late_ns.checked_div(late) {
+        lateness +=
+            &format!(", by {} on average and {} at most", Time(mean_ns / 1_000), Time(late_max_ns / 1_000));
+    }
+
+    if missed > 0 {
+        return format!(
+            "vswitchd could not keep up: it missed {missed} frames, and {lateness}; send less traffic, or free a CPU"
+        );
+    }
+    format!("vswitchd {lateness}; if that matters for your results, send less traffic, or free a CPU")
 }
 
 /// Formats the measured effect of each configured impairment, such as `delay 50.1ms, loss 0.48%`.
@@ -178,6 +226,24 @@ fn share(name: &str, asked_ppm: u32, frames: u64, total: u64) -> Option<String> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_warning_says_how_late_the_frames_were() {
+        let stats = ImpairmentStats {
+            released: 300,
+            late: 4,
+            late_ns: 12_400_000,
+            late_max_ns: 5_000_000,
+            ..ImpairmentStats::default()
+        };
+        assert_eq!(
+            overload(&stats),
+            "vswitchd forwarded 4 of 300 frames late, by 3.1ms on average and 5ms at most; if that matters for your results, send \
+             less traffic, or free a CPU"
+        );
+        assert_eq!(overload(&ImpairmentStats { late: 3, ..stats }), "");
+        assert!(overload(&ImpairmentStats { missed: 1, ..stats }).starts_with("vswitchd could not keep up"));
+    }
 
     #[test]
     fn only_what_was_asked_for_is_shown() {

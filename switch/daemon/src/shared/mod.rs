@@ -29,6 +29,7 @@ use keys::Keys;
 use launches::Launches;
 use observed::Observed;
 use overlay_subnets::OverlaySubnets;
+use overridden_netem::OverriddenNetem;
 use peers::Peers;
 use port_problems::PortProblems;
 use port_readings::PortReadings;
@@ -65,6 +66,7 @@ pub mod launches;
 pub mod lease_file;
 mod observed;
 pub mod overlay_subnets;
+pub mod overridden_netem;
 pub mod peers;
 pub mod port_problems;
 pub mod port_readings;
@@ -104,6 +106,7 @@ pub struct Daemon {
     pub host_ports: HostPorts,
     pub docker_host: DockerHost,
     pub impairment_files: ImpairmentFiles,
+    pub overridden_netem: OverriddenNetem,
     pub restarts: Restarts,
     pub waits: Waits,
     pub launches: Launches,
@@ -170,6 +173,7 @@ impl Daemon {
             },
             docker_host: DockerHost::load(&config.data_dir, &state, shared.as_deref()),
             impairment_files: ImpairmentFiles::new(&config.data_dir),
+            overridden_netem: OverriddenNetem::load(&config.data_dir),
             disk: Disk::new(&config.data_dir, Arc::clone(cluster.problems())),
             config,
             dataplane,
