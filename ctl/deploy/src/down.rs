@@ -101,14 +101,25 @@ pub async fn down(client: Client, selector: &Selector, force: bool, cleanup: boo
     }
 
     if cleanup && let Some(file) = file {
-        match state.values().find_map(|state| state.other_daemon.as_ref()) {
-            Some(socket) => warn(format_args!(
-                "keeping the directory clab-{lab}, because the vswitchd at {socket} has a lab with this name"
-            )),
-            None => artifacts::remove(&client, &lab, &file).await?,
-        }
+        remove_artifacts(&client, &lab, &file, &state).await?;
     }
     Ok(lab)
+}
+
+/// Removes the lab's directory beside its topology file, unless another daemon's lab uses it.
+async fn remove_artifacts(
+    client: &Client,
+    lab: &Name,
+    file: &str,
+    state: &Hosts<HostState>,
+) -> Result<(), Failure> {
+    if let Some(socket) = state.values().find_map(|state| state.other_daemon.as_ref()) {
+        warn(format_args!(
+            "keeping the directory clab-{lab}, because the vswitchd at {socket} has a lab with this name"
+        ));
+        return Ok(());
+    }
+    artifacts::remove(client, lab, file).await
 }
 
 /// Tells all hosts to delete the lab's copied files at the end. `file` is the path of the topology file, if it is known.

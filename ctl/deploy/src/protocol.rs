@@ -92,19 +92,19 @@ pub struct Definition {
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub enum Strictness {
     #[default]
-    NoNodes,
+    Nowhere,
     /// The lab's containers without an image. Files that were written for containerlab have none, and often have commands that
     /// fail harmlessly.
-    BuiltinNodes,
-    AllNodes,
+    WithoutImage,
+    Everywhere,
 }
 
 impl Strictness {
     pub fn applies_to(self, node: &Node) -> bool {
         match self {
-            Strictness::NoNodes => false,
-            Strictness::BuiltinNodes => node.kind.is_own() && node.image.is_none(),
-            Strictness::AllNodes => true,
+            Strictness::Nowhere => false,
+            Strictness::WithoutImage => node.kind.is_own() && node.image.is_none(),
+            Strictness::Everywhere => true,
         }
     }
 }

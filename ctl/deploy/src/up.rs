@@ -91,7 +91,7 @@ pub async fn up(client: Client, args: UpOptions) -> Result<Vec<NodeStatus>, Fail
         impairment_files,
         claimant,
         runtime: args.runtime,
-        strictness: if args.strict { Strictness::AllNodes } else { Strictness::BuiltinNodes },
+        strictness: if args.strict { Strictness::Everywhere } else { Strictness::WithoutImage },
         reconfigure: args.reconfigure,
         stop,
     };

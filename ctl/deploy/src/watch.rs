@@ -197,7 +197,7 @@ impl Watcher {
 
         let mut agent = Agent::new(self.client.clone(), Some(directory), Some(self.parse_run));
         // A command may fail just because it has run before. A node that stayed unfinished would not be restored again.
-        agent.define(Definition { strictness: Strictness::NoNodes, ..self.definition.clone() }, &never())?;
+        agent.define(Definition { strictness: Strictness::Nowhere, ..self.definition.clone() }, &never())?;
         let state = agent.discover(Some(&lab.name), first).await?;
 
         // A node that fails or hangs must not keep the other nodes from being restored.

@@ -172,7 +172,7 @@ impl Creator {
                 let Some(replaced) = setting.replaced_by(end, &earlier) else { continue };
                 match replaced.rule() {
                     Some(rule) => {
-                        edited.rules.extend(end.rules.iter().find(|own| own.to == rule.to).cloned())
+                        edited.rules.extend(end.rules.iter().find(|own| own.to == rule.to).cloned());
                     }
                     None => edited.netem = end.netem,
                 }

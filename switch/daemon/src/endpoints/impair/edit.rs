@@ -152,7 +152,7 @@ impl Step {
             return Ok(());
         }
 
-        let overridden = Some(file).filter(|_| self.overrides_file());
+        let overridden = self.overrides_file().then_some(file);
         daemon.overridden_netem.set(
             &daemon.snapshot().local,
             self.after.record,
