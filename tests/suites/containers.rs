@@ -300,8 +300,7 @@ fn host_files_with_crlf_or_latin1_comments_are_read() {
 
     let first_lines =
         ["run", "--rm", "--network=host", "--", "head", "-qn1", "/etc/hosts", "/etc/resolv.conf"];
-    let shown = lab.ok(&first_lines);
-    assert_eq!(Vec::from_iter(shown.lines()), ["192.0.2.7 printer", "nameserver 127.0.0.9"]);
+    assert_eq!(lab.ok(&first_lines), "192.0.2.7 printer\nnameserver 127.0.0.9\n");
     for (driver, message) in [("mine", "cannot be reached at /run/mine.sock"), ("folder", "cannot read")] {
         assert_says(&lab.ctl(&["network", "create", "-d", driver, "net"]).stderr, &[message]);
     }

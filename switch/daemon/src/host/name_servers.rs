@@ -263,7 +263,7 @@ fn read_host_file(config: &Config, path: &str) -> String {
         Some(engine) => engine.read_host_file(path),
         None => std::fs::read(path),
     };
-    String::from_utf8_lossy(&read.unwrap_or_default()).into_owned()
+    String::from_utf8_lossy(&read.unwrap_or_default()).replace("\r\n", "\n")
 }
 
 /// Adapts the host's `resolv.conf` for a container that has its own network namespace but no gateway for DNS. The servers in a DHCP
