@@ -39,7 +39,7 @@ async fn wait_for_migration(node: &impl Node) -> Result<(), Error> {
     while awaits_migration(node) {
         if node.now() >= until {
             let message = "the cluster assigns no addresses until its upgrade is complete: upgrade and start a majority of the \
-                voters";
+                voters or, if they run 1.0.0-rc.1, run `vswitchctl cluster upgrade --commit` on one of them";
             return Err(error(ErrorKind::NoQuorum, message));
         }
         node.sleep(POLL_INTERVAL).await;
