@@ -218,6 +218,9 @@ fn a_copy_at_the_same_address_gets_no_majority() {
     cluster.set_cable(copied, true);
     cluster.labs[behind].sh("ip neigh flush all");
     wait_for_all(&[&cluster.labs[behind], &cluster.labs[copied]], &names);
+    // The networks may have come from the killed leader's socket, before the two nodes have reconnected.
+    let has_quorum = || cluster.labs[behind].ctl(&["cluster", "status"]).code == 0;
+    wait_until("the two nodes have a quorum", has_quorum, |has_quorum| *has_quorum);
     create(&cluster.labs[behind], &mut names);
     cluster.labs[leader].start();
     cluster.wait_until_settled();
