@@ -112,7 +112,10 @@ impl Claimant {
             None if has_image || has_moved_image => return Claim::Unproven,
             None => return Claim::Foreign,
         };
-        let Some(file) = owner.file.strip_prefix(prefix) else { return Claim::Foreign };
+        // The prefix is empty on this host. Another host's file can have the same IDs, as on machines that were cloned from one image.
+        let Some(file) = owner.file.strip_prefix(prefix).filter(|file| file.starts_with('/')) else {
+            return Claim::Foreign;
+        };
 
         let is_recorded = |ids: &[String]| ids.iter().any(|id| owner.ids.contains(id));
         let is_own = if file == self.file {

@@ -171,6 +171,13 @@ fn a_namesake_keeps_the_disks_on_another_host() {
     up("/tmp/own", "A1");
     let disk = &second.inspect(NODE).config.labels["vm.directory"];
     second.ok(&["rm", NODE]);
+
+    // On cloned machines, both files have the same inode number and creation time.
+    let id = second.sh("stat -c %i-%.9W /tmp/own/x.clab.yml | sed -E 's/[.]0{0,8}/./'");
+    let record = second.path(disk).join("owner.json");
+    let mut owner: Value = serde_json::from_slice(&fs::read(&record).unwrap()).unwrap();
+    owner["ids"].as_array_mut().unwrap().push(id.trim().into());
+    fs::write(record, owner.to_string()).unwrap();
     assert_keeps(second, &["lab", "down", "/tmp/own"], 3, disk);
     for command in ["up --reconfigure /tmp/plain", "down /tmp/plain", "down /tmp/copy", "up /tmp/copy"] {
         let output = ssh.ctl(&Vec::from_iter(["lab"].into_iter().chain(command.split(' '))));
