@@ -220,6 +220,11 @@ fn labs_with_the_same_names_get_their_own_networks(bench: &Bench<'_>) {
     // A running lab keeps its network, although the reason for it is gone.
     bench.ctl(&["lab", "down", FILE], 0, &[]);
     bench.assert_unchanged_by(&["lab", "up", TWIN]);
+    let id = bench.id("clab-twin-db");
+    bench.write(TWIN, "name: twin", "db: {}, web: {mgmt-ipv4: 172.20.20.99}");
+    bench.ctl(&["lab", "up", TWIN], 4, &["node web has a fixed management address", "mgmt: {network: clab}"]);
+    assert_eq!(bench.id("clab-twin-db"), id);
+    bench.write(TWIN, "name: twin", "db: {}");
     for name in ["--name=ci", "--name=twin"] {
         bench.ctl(&["lab", "down", name], 0, &[]);
     }

@@ -67,7 +67,8 @@ impl SharedName {
 /// Returns the settings of the lab's own management network, or `None` if the lab uses the network of its topology file.
 ///
 /// # Errors
-/// When a new lab has the names of a running one, and cannot have its own network.
+/// When a new lab has the names of a running one, and cannot have its own network. When a lab that runs in its own
+/// network gets a fixed address.
 pub fn choose_network(
     lab: &Lab,
     state: &Hosts<HostState>,
@@ -81,7 +82,22 @@ pub fn choose_network(
         return Ok(None);
     }
 
-    let Some(own) = lab.own_management() else {
+    let own = lab.own_management();
+    let fixed = lab.node_with_fixed_address();
+    if let Some(node) = fixed
+        && own.as_ref().is_some_and(is_used)
+    {
+        let message = format!(
+            "node {} has a fixed management address, but the lab runs in the network {}, whose subnet is automatic; remove the \
+             address, or set mgmt: {{network: {}}}, which recreates all nodes",
+            node.name,
+            lab.own_network_name(),
+            lab.management.network
+        );
+        return Err(Failure::new(CONFLICT, message));
+    }
+
+    let Some(own) = own.filter(|_| fixed.is_none()) else {
         return check(lab, state, CONFLICT).map(|()| None);
     };
     let has_shared_name = state.values().any(|state| state.shared_name.is_some());

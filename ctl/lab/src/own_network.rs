@@ -33,17 +33,15 @@ impl Lab {
         format!("clab-{}", self.name)
     }
 
-    /// Returns the settings for a network of the lab's own, unless the file names a network or depends on its addresses.
+    /// Returns the settings for a network of the lab's own, unless the file's `mgmt` names a network or fixes its addresses.
     pub fn own_management(&self) -> Option<Management> {
         let shared = &self.management;
-        let has_address = |node: &Node| node.ipv4.is_some() || node.ipv6.is_some();
         let is_fixed = shared.sharing == Sharing::Named
             || shared.ipv4.is_some()
             || shared.ipv6.is_some()
             || shared.bridge.is_some()
             || !shared.gateways.is_empty()
-            || !shared.ranges.is_empty()
-            || self.nodes.values().any(has_address);
+            || !shared.ranges.is_empty();
         if is_fixed {
             return None;
         }
@@ -55,6 +53,11 @@ impl Lab {
             has_ipv6: shared.has_ipv6 && !shared.has_default_subnets,
             ..shared.clone()
         })
+    }
+
+    /// Returns a node with a fixed management address, which would not be in the automatic subnet of the lab's own network.
+    pub fn node_with_fixed_address(&self) -> Option<&Node> {
+        self.nodes.values().find(|node| node.ipv4.is_some() || node.ipv6.is_some())
     }
 
     /// Returns whether a new lab should get its own network even if no other lab has its names yet.
@@ -91,7 +94,9 @@ mod tests {
             ("", "mgmt-ipv4: 172.20.20.9"),
             ("", "mgmt-ipv6: '3fff:172:20:20::9'"),
         ] {
-            assert_eq!(lab("y", management, node).own_management(), None, "{management}{node}");
+            let lab = lab("y", management, node);
+            assert_eq!(lab.own_management().is_some(), management.is_empty(), "{management}");
+            assert_eq!(lab.node_with_fixed_address().is_some(), management.is_empty(), "{node}");
         }
 
         let own = lab("y", "mtu: 1400, ipv4-subnet: auto", "").own_management().unwrap();
