@@ -3,9 +3,10 @@
 use std::fs;
 
 use vswitch_tests::ctl::assert_says;
-use vswitch_tests::process::Output;
+use vswitch_tests::lab::DATA_DIR;
+use vswitch_tests::process::{Output, Process};
 use vswitch_tests::ssh::Ssh;
-use vswitch_tests::{Cluster, Host, Lab};
+use vswitch_tests::{Cluster, Host, Lab, guest};
 
 const FILE: &str = "/tmp/x.clab.yml";
 
@@ -101,6 +102,48 @@ fn a_node_whose_command_failed_can_be_examined_and_removed() {
     lab.ok(&["lab", "down", FILE]);
     assert!(lab.names().is_empty());
     assert_eq!(lab.sh("find /tmp -path '*-labs/*'"), "");
+}
+
+#[test]
+fn a_failed_node_that_another_user_has_replaced_keeps_running() {
+    let lab = Lab::new();
+    let up = || lab.ctl(&["lab", "up", FILE]);
+    write(&lab, "a: {exec: ['false']}");
+    assert_ends(up(), 1, &["node a is not configured"]);
+
+    // A command with sudo does not see this user's list.
+    let list = format!("{DATA_DIR}-labs/x/failed");
+    lab.sh(&format!("mv {list} /tmp/list"));
+    write(&lab, "a: {exec: ['true']}");
+    assert_ends(up(), 0, &["recreating node a"]);
+    lab.sh(&format!("mv /tmp/list {list}"));
+
+    let id = lab.inspect("clab-x-a").id;
+    assert_eq!(up().stderr, "");
+    assert_eq!(lab.inspect("clab-x-a").id, id);
+}
+
+#[test]
+fn a_guest_whose_command_failed_is_shut_down_before_it_is_replaced() {
+    if !guest::is_available() {
+        return;
+    }
+    let lab = Lab::new();
+    lab.sh("truncate -s 1M /tmp/a.img");
+    let stages = "{configure: {exec: [{command: ls /tmp/ready, target: host}]}}";
+    write(
+        &lab,
+        &format!("a: {{kind: vm, disk: a.img, memory: 16MB, kvm: false, cmd: -S, stages: {stages}}}"),
+    );
+    assert_ends(lab.ctl(&["lab", "up", FILE]), 1, &["node a is not configured"]);
+
+    lab.sh("touch /tmp/ready");
+    let mut up = Process::spawn(&lab, &["vswitchctl", "lab", "up", FILE]);
+    up.wait_for("shutting down node a");
+    // This guest ignores the power button.
+    lab.ok(&["kill", "clab-x-a.new"]);
+    assert_eq!(up.wait(), 0, "{}", up.output());
+    assert_eq!(names(&lab), ["clab-x-a"]);
 }
 
 #[test]

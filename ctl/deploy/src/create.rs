@@ -27,6 +27,7 @@ use vswitch_proto::command::{CHECKSUM_OFFLOAD_LABEL, CHECKSUMS_OPTION, HOST_NAME
 use vswitch_proto::id::Name;
 
 use crate::container::Container;
+use crate::discovery::NodeStatus;
 use crate::engine::{Engine, Inspected, Runtime, is_of_container, runtime_of, runtimes};
 use crate::kept_impairments::{KeptImpairments, Setting};
 use crate::other_daemons::own_socket;
@@ -146,10 +147,7 @@ impl Creator {
             Step::AddManagement => return self.add_management().await,
             Step::RemoveNode(name) => {
                 if let Some(status) = remover.status(name) {
-                    if let Some(vm) = self.lab.nodes.get(name).and_then(|node| node.extras.vm.as_ref()) {
-                        self.vms.check_disk(&self.client, status, vm, &self.lab.nodes[name].cmd).await?;
-                    }
-                    self.vms.shut_down(&self.client, status).await?;
+                    self.release_guest(status).await?;
                     self.keep_for_new_node(status)?;
                 }
 
@@ -168,6 +166,21 @@ impl Creator {
         };
 
         done.map_err(|failure| about(&format!("node {name}"), &failure))
+    }
+
+    /// Prepares the removal of a virtual machine, so that its disk keeps everything that the guest has written.
+    async fn release_guest(&self, status: &NodeStatus) -> Result<(), Failure> {
+        // This is a rollback, and the guest has only begun to boot. One that an earlier command left unfinished may have run for days.
+        if self.started().contains_key(&status.node) {
+            return Ok(());
+        }
+
+        if let Some(node) = self.lab.nodes.get(&status.node)
+            && let Some(vm) = &node.extras.vm
+        {
+            self.vms.check_disk(&self.client, status, vm, &node.cmd).await?;
+        }
+        self.vms.shut_down(&self.client, status).await
     }
 
     /// Returns the container engines that this lab needs.

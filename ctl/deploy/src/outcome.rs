@@ -70,8 +70,8 @@ impl FailedNodes {
     }
 
     pub fn store(&self, state: &Hosts<HostState>) -> Result<(), Failure> {
-        let nodes = state.values().flat_map(|state| &state.failed_nodes);
-        let text: String = nodes.map(|node| format!("{node}\n")).collect();
+        let lines = state.values().flat_map(|state| state.failed_nodes.iter().map(|node| line(node, state)));
+        let text: String = lines.map(|line| line + "\n").collect();
         if text.is_empty() {
             self.clear();
             return Ok(());
@@ -85,11 +85,14 @@ impl FailedNodes {
     }
 
     /// Marks the nodes as not ready, so that the planner runs their commands again.
-    pub fn mark(&self, lab: &Lab, found: &mut Hosts<Found>) {
+    pub fn mark(&self, lab: &Lab, state: &Hosts<HostState>, found: &mut Hosts<Found>) {
         let text = fs::read_to_string(&self.0).unwrap_or_default();
-        let names: BTreeSet<&str> = text.lines().collect();
+        let lines: BTreeSet<&str> = text.lines().collect();
+        let has_failed = |node: &&Node| {
+            state.get(&node.host).is_some_and(|state| lines.contains(line(&node.name, state).as_str()))
+        };
 
-        for node in lab.nodes.values().filter(|node| names.contains(node.name.as_str())) {
+        for node in lab.nodes.values().filter(has_failed) {
             let Some(found) = found.get_mut(&node.host) else { continue };
             if let Some(there) = found.nodes.get_mut(&node.name) {
                 there.is_ready = false;
@@ -101,4 +104,11 @@ impl FailedNodes {
             }
         }
     }
+}
+
+/// Returns a node's line in [`FailedNodes`]. It has the container's ID, because another user, who has a separate list, may replace
+/// the node with one that works.
+fn line(node: &str, state: &HostState) -> String {
+    let status = state.statuses.iter().find(|status| status.is_own && status.node == node);
+    format!("{node} {}", status.map_or("", |status| &status.container_id))
 }

@@ -365,7 +365,7 @@ impl Up {
         coordinator.ask(self.claimant.updates(state, &self.here), &self.stop).await?;
 
         let mut found = found(state);
-        FailedNodes::of(&self.here.labs, &self.lab.name).mark(&self.lab, &mut found);
+        FailedNodes::of(&self.here.labs, &self.lab.name).mark(&self.lab, state, &mut found);
         // If the topology file has moved, the nodes are recreated with its new path.
         for (host, there) in &mut found {
             let file = self.here.label(host.as_ref(), &self.file.shown());

@@ -7,7 +7,6 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use vswitch_cli::client::{Call, Client};
 use vswitch_cli::failure::{Failure, complain, warn};
-use vswitch_lab::plan::STARTING_SUFFIX;
 use vswitch_lab::vm::Vm;
 use vswitch_lab::{Kind, Node, labels};
 use vswitch_proto::api::Run;
@@ -189,7 +188,7 @@ impl Vms {
         vm: &Vm,
         options: &[String],
     ) -> Result<(), Failure> {
-        if status.kind != Kind::Vm.as_str() || status.name.ends_with(STARTING_SUFFIX) {
+        if status.kind != Kind::Vm.as_str() {
             return Ok(());
         }
 
@@ -216,11 +215,7 @@ impl Vms {
 
     /// Shuts down the guest of a node that is about to be removed, so that its disk has everything that it has written.
     pub async fn shut_down(&self, client: &Client, status: &NodeStatus) -> Result<(), Failure> {
-        // The guest of a node that never became ready has only begun to boot.
-        if !self.directory(&status.node).exists()
-            || status.kind != Kind::Vm.as_str()
-            || !status.is_running()
-            || status.name.ends_with(STARTING_SUFFIX)
+        if !self.directory(&status.node).exists() || status.kind != Kind::Vm.as_str() || !status.is_running()
         {
             return Ok(());
         }
