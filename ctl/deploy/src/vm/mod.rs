@@ -59,12 +59,14 @@ const PRIVATE_DIRECTORIES: [&str; 3] = ["/tmp", "/run", "/dev"];
 
 /// Stores a guest's settings with its disk, and adds the supervisor, the sockets and the disk to the request that creates its
 /// container. The request must have a host name, and an interface name and a MAC address for each network.
+///
+/// Returns whether the guest needs a static IPv4 address from its seed.
 async fn add_qemu(
     client: &Client,
     disk: &Disk,
     mut settings: Settings,
     request: &mut Run,
-) -> Result<(), Failure> {
+) -> Result<bool, Failure> {
     settings.hostname = request.hostname.clone().unwrap_or_default();
     settings.keys.splice(..0, keys::own_key(&disk.0).await);
     disk.configure(settings.clone())?;
@@ -72,7 +74,10 @@ async fn add_qemu(
     let Settings { vm, options, hostname, .. } = &settings;
     let qemu = probe_qemu(&settings.qemu).await?;
     let takes_static_addresses = vm.needs_seed(options) && disk.read()?.takes_static_addresses;
-    let devices = devices_of(client, request, vm.sockets(qemu).connect, takes_static_addresses).await?;
+    let (devices, unleased) = devices_of(client, request, vm.sockets(qemu).connect).await?;
+    if !takes_static_addresses {
+        unleased.iter().for_each(warn);
+    }
     vm.options(hostname, qemu, &vm::by_position(devices), options).1.iter().for_each(warn);
     if !vm.needs_seed(options) {
         warn(format_args!(
@@ -92,7 +97,8 @@ async fn add_qemu(
     request.env.push("TMPDIR=/run".into());
     (request.tty, request.open_stdin, request.sockets) = (true, true, Some(vm.sockets(qemu)));
     request.settings.stop_timeout_s.get_or_insert(STOP_TIMEOUT_S);
-    run_own_program(request, ["supervise".into()])
+    run_own_program(request, ["supervise".into()])?;
+    Ok(takes_static_addresses && !unleased.is_empty())
 }
 
 pub(crate) fn report_deletion(directory: &Path) {
@@ -155,22 +161,22 @@ fn run_own_program(request: &mut Run, arguments: impl IntoIterator<Item = String
     Ok(())
 }
 
-/// Returns the network devices for the networks of a request.
+/// Returns the network devices for the networks of a request, and an [`unleased_warning`] for each device that has one.
 async fn devices_of(
     client: &Client,
     request: &Run,
     is_server: bool,
-    takes_static_addresses: bool,
-) -> Result<Vec<Device>, Failure> {
+) -> Result<(Vec<Device>, Vec<String>), Failure> {
     let mut devices = Vec::new();
+    let mut unleased = Vec::new();
     for wanted in &request.networks {
         let Some((interface, mac)) = wanted.endpoint.interface.as_ref().zip(wanted.endpoint.mac) else {
             continue;
         };
         let network = await_network(client, &wanted.network).await?;
         let has_addresses = !network.wire && network.ipam.driver != "null";
-        if has_addresses && network.enable_ipv4 && !takes_static_addresses {
-            warn_of_unleased_address(&network, wanted.endpoint.ipv4, mac);
+        if has_addresses && network.enable_ipv4 {
+            unleased.extend(unleased_warning(&network, wanted.endpoint.ipv4, mac));
         }
 
         devices.push(Device {
@@ -185,22 +191,22 @@ async fn devices_of(
             static_config: None,
         });
     }
-    Ok(devices)
+    Ok((devices, unleased))
 }
 
-/// Warns if an interface on a LAN gets an address that the LAN's DHCP server does not know.
-fn warn_of_unleased_address(network: &Network, requested: Option<Ipv4Addr>, mac: MacAddr) {
+/// Returns the warning for a guest that uses DHCP, if its interface gets an address that the LAN's DHCP server does not know.
+fn unleased_warning(network: &Network, requested: Option<Ipv4Addr>, mac: MacAddr) -> Option<String> {
     let is_leased = network.ipam.driver == "dhcp" && requested.is_none();
     if is_leased || !network.options.contains_key(PARENT_OPTION) {
-        return;
+        return None;
     }
 
     let address = requested.map_or("the address that 'vswitchctl vm ls' shows".into(), |ip| ip.to_string());
-    warn(format_args!(
+    Some(format!(
         "in network {}, the guest asks the LAN's router for its address: reserve {address} there for the MAC address {mac}, or \
          'vswitchctl vm ssh' will not reach the guest",
         network.name
-    ));
+    ))
 }
 
 async fn await_network(client: &Client, network: &str) -> Result<Network, Failure> {

@@ -89,7 +89,7 @@ impl Vms {
         disk.check_size(vm.disk_bytes)
             .unwrap_or_else(|error| warn(format_args!("node {}: {error}", node.name)));
 
-        add_qemu(client, &disk, settings, request).await
+        add_qemu(client, &disk, settings, request).await.map(drop)
     }
 
     /// Gives a node the disk that belongs to its image. Its disk for another image is set aside until the file names that image again.

@@ -15,7 +15,7 @@ use vswitch_cli::interrupt::{Stop, catch_signals, interrupted, stopped};
 use vswitch_lab::labels;
 use vswitch_lab::links::default_mac;
 use vswitch_proto::api::{self, ContainerSummary, Created, Info, Network, Run};
-use vswitch_proto::qemu::is_supervisor;
+use vswitch_proto::qemu::{SEED_IN_CONTAINER, is_supervisor};
 
 use super::{
     Changes, add_qemu, await_qemu, check_vvfat, find, find_qemu, own_program, relay, report_deletion,
@@ -77,7 +77,7 @@ pub async fn run(
         }
     }
 
-    let started = async {
+    let started: Result<Created, Failure> = async {
         let prepared = async {
             if reused.is_none() {
                 // This frees the space of a copy that was killed.
@@ -86,14 +86,18 @@ pub async fn run(
             }
             add_qemu(client, &disk, settings, &mut request).await
         };
-        tokio::select! {
+        let needs_static_address = tokio::select! {
             biased;
             () = stopped(stop.clone()) => return Err(interrupted()),
             prepared = prepared => prepared?,
-        }
+        };
 
         let created = client.fetch(Call::post(&["containers"]).body(&request)).await?;
-        check_started(client, created, stop).await
+        let created = check_started(client, created, stop).await?;
+        if needs_static_address {
+            warn_if_seed_lacks_address(client, &created.id).await;
+        }
+        Ok(created)
     }
     .await;
 
@@ -131,7 +135,10 @@ async fn create_disk(root: &Path, disk: &Disk, source: &str, settings: &mut Sett
     settings.vm.disk = match &other.overlays()[..] {
         _ if !other.0.is_dir() => source.into(),
         [overlay, ..] if other.exists() => {
-            other.update_overlay(&settings.qemu).await?;
+            // Otherwise this would only grow the overlay, and with it a data file that has not been checked yet.
+            if Header::read(overlay)?.backing != disk::COPY {
+                other.update_overlay(&settings.qemu).await?;
+            }
             overlay.display().to_string()
         }
         [overlay] if overlay.with_extension("version").exists() => {
@@ -145,9 +152,10 @@ async fn create_disk(root: &Path, disk: &Disk, source: &str, settings: &mut Sett
         }
     };
 
-    // An overlay of the old format has the user's image as its backing file.
+    // An overlay of the old format has the user's image as its backing file. A downloaded directory can imitate that format.
     let has_old_format = other.0.is_dir() && !other.exists();
-    if !has_old_format {
+    let is_own = root.canonicalize().is_ok_and(|root| other.0.starts_with(root));
+    if !(has_old_format && is_own) {
         disk::check_references(&settings.qemu, &settings.vm.disk).await?;
     }
 
@@ -211,6 +219,19 @@ async fn check_started(client: &Client, created: Created, stop: Stop) -> Result<
             client.perform(call).await.err().filter(|failure| !failure.is_not_found()).iter().for_each(warn);
             Err(crate::about("QEMU did not start", &failure))
         }
+    }
+}
+
+/// Warns if vswitchd has not passed a static address on to the guest. Version 1.0.0-rc.1 does not, and its API does not show that.
+async fn warn_if_seed_lacks_address(client: &Client, id: &str) {
+    // grep exits with 1 only if it has read the file.
+    let script = format!(r#"grep -q '"addresses"' {SEED_IN_CONTAINER}/network-config; test $? = 1"#);
+    let container = Container::Builtin(client.clone(), id.into());
+    if container.exec(&["/bin/sh".into(), "-c".into(), script]).await.is_ok() {
+        warn(
+            "this vswitchd is too old to give the guest its address on the LAN, so the guest gets another one by DHCP; upgrade \
+             and restart vswitchd, then restart the virtual machine",
+        );
     }
 }
 

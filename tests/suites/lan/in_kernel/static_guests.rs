@@ -117,4 +117,25 @@ mod previous_version {
         lab.ok(&["restart", "-t0", "vm"]);
         assert_eq!(seed(lab, "meta-data"), before);
     }
+
+    #[test]
+    #[ignore = "make test-upgrade builds the earlier programs and runs this test"]
+    fn a_new_guest_gets_its_fixed_address_once_the_daemon_has_restarted() {
+        let mut lan = Lan::new();
+        let host = lan.plug(0);
+        copy_previous_programs(&host);
+        replace_programs(&host, Version::Previous);
+        lan.cluster.labs.push(daemon(host, 0, &[]));
+
+        let lab = &mut lan.cluster.labs[0];
+        replace_programs(lab, Version::Current);
+        create(lab, &["-o", "parent=u0", "lan"]);
+        let warnings = run(lab, &["--network=lan", "--ip=10.8.0.53", "/tmp/a.img"]);
+        assert_says(&warnings, &["by DHCP", "restart vswitchd"]);
+
+        assert_eq!(lab.term(), 0);
+        lab.start();
+        lab.ok(&["restart", "-t0", "vm"]);
+        assert_eq!(seed(lab, "network-config")["ethernets"]["eth0"]["addresses"], json!(["10.8.0.53/24"]));
+    }
 }
