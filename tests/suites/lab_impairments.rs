@@ -239,6 +239,12 @@ fn only_an_edit_of_the_netem_replaces_the_users_settings_and_never_a_partition()
     assert_says(&up(&lab, &edited.replace("20ms", "21ms")), &["a:eth1 (delay 1ms): its netem"]);
     assert_eq!(layers(&lab), ["file [] 21000 0", "file [192.0.2.3] 31000 0"]);
 
+    // A seed that is copied from the listing does not hide an edit.
+    let seeds = run(&lab, "impair ls --format={{.seed}}");
+    run(&lab, &format!("impair set a:eth1 --loss 1% --seed {}", seeds.lines().next().unwrap()));
+    up(&lab, &edited);
+    assert_eq!(layers(&lab), [OF_FILE[0], "file [192.0.2.3] 31000 0"]);
+
     // Healing brings back what the file says now, which may be nothing.
     run(&lab, "impair set a:eth1 --loss 100%");
     assert_eq!(up(&lab, DELAYED), "");

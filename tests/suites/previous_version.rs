@@ -477,6 +477,30 @@ fn a_lab_of_the_previous_version_gets_its_netem_back_when_it_is_healed() {
 
 #[test]
 #[ignore = "make test-upgrade builds the earlier programs and runs this test"]
+fn the_previous_vswitchctl_applies_edits_of_netem() {
+    let host = Host::new();
+    copy_previous_programs(&host);
+    let lab = Lab::with(host, &[]);
+    replace_programs(&lab, Version::Previous);
+    let up = |netem: &str| {
+        let link = format!("{{endpoints: ['a:e1', 'b:e1'], {netem}}}");
+        let file = format!("{{name: x, topology: {{nodes: {{a: {{}}, b: {{}}}}, links: [{link}]}}}}");
+        fs::write(lab.path("/tmp/x.clab.yml"), file).unwrap();
+        lab.ok(&["lab", "up", "/tmp/x.clab.yml"]);
+        lab.ok(&["impair", "ls", "--format={{.delay_us}}"])
+    };
+    let delays = |ms: u8| format!("netem: [{{delay: {ms}ms, rules: [{{to: 192.0.2.3, delay: 1{ms}ms}}]}}]");
+
+    assert_eq!(up(&delays(1)), "1000\n11000\n");
+    assert_eq!(up(&delays(2)), "2000\n12000\n");
+    assert_eq!(up(""), "");
+    assert_eq!(up(&delays(3)), "3000\n13000\n");
+    lab.ok(&["impair", "set", "a:e1", "--delay=9ms"]);
+    assert_eq!(up(&delays(4)), "4000\n14000\n");
+}
+
+#[test]
+#[ignore = "make test-upgrade builds the earlier programs and runs this test"]
 fn rules_are_set_with_the_previous_daemon_and_outlast_it() {
     let host = Host::new();
     copy_previous_programs(&host);

@@ -29,8 +29,15 @@ pub fn set_rules(container: &str, interface: &str, rules: &[ImpairmentRule], sta
     call.query("start_ms", &start_ms.to_string()).body(&rules)
 }
 
-/// Sets the impairment and the rules that the topology file has for an interface.
-pub(crate) fn set_end(container: &str, network: &Name, end: &End, start_ms: u64) -> Vec<Call> {
+/// Sets the impairment and the rules that the topology file has for an interface. With `replaces`, they also remove the user's settings
+/// for the same traffic, except for a partition.
+pub(crate) fn set_end(
+    container: &str,
+    network: &Name,
+    end: &End,
+    start_ms: u64,
+    replaces: bool,
+) -> Vec<Call> {
     let mut calls = Vec::new();
     if let Some(netem) = &end.netem {
         calls.push(set(container, network.as_str(), netem, start_ms));
@@ -38,7 +45,7 @@ pub(crate) fn set_end(container: &str, network: &Name, end: &End, start_ms: u64)
     if !end.rules.is_empty() {
         calls.push(set_rules(container, network.as_str(), &end.rules, start_ms));
     }
-    calls
+    calls.into_iter().map(|call| call.query("replace", &replaces.to_string())).collect()
 }
 
 /// Converts a time that the first host of a lab has just sent to this host's clock. If the clocks disagree, the time of arrival is

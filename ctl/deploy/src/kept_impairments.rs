@@ -166,9 +166,12 @@ impl Setting {
 
         let mut calls = Vec::new();
         if let Some(rule) = self.rule() {
-            calls.push(impairments::set_rules(container, &place, &[rule], start_ms));
+            calls
+                .push(impairments::set_rules(container, &place, &[rule], start_ms).query("replace", "false"));
         } else if self.has_impairment() {
-            calls.push(impairments::set(container, &place, &self.impairment, start_ms));
+            calls.push(
+                impairments::set(container, &place, &self.impairment, start_ms).query("replace", "false"),
+            );
         }
         if self.is_down {
             calls.push(

@@ -185,9 +185,9 @@ impl Creator {
             }
 
             let start_ms = impairments::now_ms();
-            let replacements = impairments::set_end(&container, network, &edited, start_ms).into_iter();
-            let replacements = replacements.map(|call| call.query("replace", "true"));
-            for call in replacements.chain(impairments::set_end(&container, network, &wanted, start_ms)) {
+            let mut calls = impairments::set_end(&container, network, &edited, start_ms, true);
+            calls.extend(impairments::set_end(&container, network, &wanted, start_ms, false));
+            for call in calls {
                 // The daemon's warnings begin with the temporary name of the node's container.
                 let place = format!("{container}:{network}");
                 for warning in self.client.perform_for_warnings(call).await? {
@@ -207,12 +207,8 @@ impl Creator {
     ) -> Result<(), Failure> {
         for (node, network) in links {
             let container = self.name_in_daemon(&self.lab.nodes[node]).await?;
-            for call in impairments::set_end(
-                &container,
-                network,
-                &self.impaired_end(node, network, remover),
-                start_ms,
-            ) {
+            let end = self.impaired_end(node, network, remover);
+            for call in impairments::set_end(&container, network, &end, start_ms, false) {
                 match self.client.perform(call).await {
                     // The node has already exited.
                     Err(failure) if failure.is_not_found() => {}

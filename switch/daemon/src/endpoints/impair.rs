@@ -169,28 +169,59 @@ pub async fn remove(change: Change<'_>, targets: Vec<ImpairmentTarget>) -> Resul
 /// The query parameters of the routes that `lab up` uses.
 #[derive(Debug, Clone, Copy, Deserialize)]
 pub struct Options {
-    pub start_ms: Option<u64>,
+    start_ms: Option<u64>,
     /// Whether to check rules without setting them.
     #[serde(default)]
     dry_run: bool,
-    /// Whether settings of a topology file also remove the user's for the same traffic, except for a partition.
-    #[serde(default)]
-    replace: bool,
+    /// Whether settings of a topology file also remove the user's for the same traffic, except for a partition. By default they do,
+    /// as `lab up` of version 1.0.0-rc.1 expects.
+    replace: Option<bool>,
 }
 
-/// Sets the impairment that a topology file has for an interface.
-pub async fn set_of_lab(
+impl Options {
+    /// Whether the settings for some destinations, or without any, for the interface, come from a topology file.
+    fn is_of_file(&self, link: &Link, to: &[Destination], asked: &Impairment) -> bool {
+        // `lab up` of version 1.0.0-rc.1 removes the file's settings with plain zeros. Unlike the user's, they have a start time.
+        let is_removal =
+            *asked == Impairment::default() && self.start_ms.is_some_and(|start_ms| start_ms > 0);
+        let file = layers::in_state(link);
+        let is_set = if to.is_empty() {
+            file.impairment.is_some()
+        } else {
+            file.rules.iter().any(|rule| rule.to == to)
+        };
+        asked.is_of_lab() || is_removal && is_set
+    }
+
+    fn edit_of_file(&self, to: Vec<Destination>, impairment: Option<Impairment>) -> Edit {
+        Edit::SetInFile { to, impairment, replaces: self.replace.unwrap_or(true) }
+    }
+}
+
+/// Sets the impairment of one direction of an interface, which may be the one that a topology file has for it.
+pub async fn set_one(
     change: Change<'_>,
     container: &str,
-    link_name: &str,
+    place: &str,
     asked: Impairment,
     options: Options,
 ) -> Result<Warned, Error> {
     let control = change.control;
+    let seen = control.snapshot();
+    let (link_name, direction) = Direction::split(place);
+    let links = Links::find(&control.daemon, seen.view(), container)?;
+    if direction == Direction::Inbound || !options.is_of_file(links.get(seen.view(), link_name)?, &[], &asked)
+    {
+        let target =
+            ImpairmentTarget { container: container.into(), interface: Some(place.into()), to: Vec::new() };
+        return set(change, SetImpairments { targets: vec![target], impairment: asked }, options.start_ms)
+            .await;
+    }
+
     let loaded = load(control, asked, options.start_ms).await?;
     let impairment = loaded.as_ref().map(|emulation| emulation.impairment);
 
-    let edit = Edit::SetInFile { to: Vec::new(), impairment, replaces: options.replace };
+    let edit = options.edit_of_file(Vec::new(), impairment);
     edit_link(change, container, link_name, vec![edit], loaded.as_slice(), false).await
 }
 
@@ -224,8 +255,8 @@ pub async fn set_rules(
         check_names(view, &link, &rule.to, emulation.as_ref())?;
         loaded.extend(emulation);
 
-        if asked.is_of_lab() && !rule.to.is_empty() {
-            edits.push(Edit::SetInFile { to: rule.to, impairment, replaces: options.replace });
+        if !rule.to.is_empty() && options.is_of_file(&link, &rule.to, &asked) {
+            edits.push(options.edit_of_file(rule.to, impairment));
         } else {
             rules.push(rule);
         }

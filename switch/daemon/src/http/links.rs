@@ -7,7 +7,7 @@ use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::Response;
 use serde::Deserialize;
 use vswitch_proto::api::{Impaired, ImpairmentTarget, SetImpairments};
-use vswitch_proto::command::{Destination, Direction, IMPAIRMENT_FILE_BYTES_MAX, Impairment, ImpairmentRule};
+use vswitch_proto::command::{Destination, IMPAIRMENT_FILE_BYTES_MAX, Impairment, ImpairmentRule};
 use vswitch_proto::id::FileDigest;
 
 use super::failure::{Caller, Failure, Json, body, invalid, query, request_id};
@@ -67,15 +67,9 @@ pub async fn impair(
     headers: HeaderMap,
     Json(impairment): Json<Impairment>,
 ) -> Result<Response, Failure> {
-    let options: impair::Options = query(&uri)?;
-    if impairment.is_of_lab() && Direction::split(&link_name).1 == Direction::Outbound {
-        let set = |change| impair::set_of_lab(change, &container, &link_name, impairment, options);
-        return Ok(warned(control.once(request_id(&headers)?, set).await?));
-    }
-
-    let start_ms = options.start_ms;
-    let request = SetImpairments { targets: one_target(container, link_name, Vec::new()), impairment };
-    Ok(warned(control.once(request_id(&headers)?, |change| impair::set(change, request, start_ms)).await?))
+    let options = query(&uri)?;
+    let set = |change| impair::set_one(change, &container, &link_name, impairment, options);
+    Ok(warned(control.once(request_id(&headers)?, set).await?))
 }
 
 pub async fn set_all(

@@ -106,8 +106,8 @@ impl Edit {
 fn only_in_file(label: &str, to: &[Destination]) -> Error {
     let rule = if to.is_empty() { String::new() } else { format!(" --to {}", list_destinations(to)) };
     let message = format!(
-        "{label} has no such impairment except that of its topology file; to turn that off, run `vswitchctl impair set \
-         {label}{rule} --delay 0ms`"
+        "cannot remove the impairment of {label}, because it comes from the topology file; to turn it off, run `vswitchctl \
+         impair set {label}{rule} --delay 0ms`"
     );
     error(ErrorKind::NotFound, message)
 }

@@ -61,7 +61,9 @@ impl Layers {
     /// Changes the file's impairment for some destinations, or without any, for the interface. With `replaces`, it also removes the
     /// user's settings for the same traffic, except for a partition.
     pub fn set_in_file(&mut self, to: &[Destination], impairment: Option<Impairment>, replaces: bool) {
-        let stays = |own: &Impairment| !replaces || own.is_partition();
+        // `lab up` takes settings with one of its own seeds for the file's, so it never asks to replace them. They appear if the user
+        // copies a seed, or if an earlier version of vswitchd has run `lab up` since the file's settings were stored.
+        let stays = |own: &Impairment| own.is_partition() || !replaces && !own.is_of_lab();
         if to.is_empty() {
             self.file.impairment = impairment;
             self.user.impairment = self.user.impairment.filter(stays);
