@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use vswitch_tests::ctl::remedy;
 use vswitch_tests::lab::DATA_DIR;
 use vswitch_tests::node_settings;
 use vswitch_tests::process::Process;
@@ -145,14 +146,28 @@ pub(super) fn a_lab_with_images(docker: &Docker) {
 
 fn the_management_interface_is_not_impaired(docker: &Docker) {
     let node = "{image: 'busybox:latest', image-pull-policy: Never, privileged: false, cmd: sleep 9999}";
-    fs::write(docker.path(FILE), format!("name: images\ntopology: {{nodes: {{a: {node}, b: {node}}}}}\n"))
-        .unwrap();
+    let links = "[{endpoints: ['a:eth1', 'b:eth1']}]";
+    let nodes = format!("nodes: {{a: {node}, b: {node}, c: {node}}}");
+    fs::write(docker.path(FILE), format!("name: images\ntopology: {{{nodes}, links: {links}}}\n")).unwrap();
     docker.ok(&["lab", "up", FILE]);
 
-    for (sender, to, code) in [("a:eth0", "--to=b", 3), ("a", "--to=b", 2), ("a", "--to=172.20.20.0/24", 2)] {
+    for (sender, to, code) in [("c:eth0", "--to=b", 3), ("c", "--to=b", 2), ("c", "--to=172.20.20.0/24", 2)] {
         let refusal = docker.fails(&["impair", "set", sender, to, "--loss=100%"], code);
         assert_says(&refusal, &["(eth0) of a node with an image belongs to Docker's"]);
     }
+
+    // A partition would cover only the link, so it must name that. A delay gets a warning.
+    let refusal = docker.fails(&["impair", "set", "a", "--to=b", "--loss=100%"], 2);
+    assert_says(&refusal, &["would not cover every path", "(eth0) of a node with an image"]);
+    assert_eq!(docker.ok(&["impair", "ls", "-q"]), "");
+    docker.ok(&remedy(&refusal).split(' ').skip(1).collect::<Vec<_>>());
+    docker.does(&["exec", "clab-images-a", "ping", "-c1", "b"]);
+    let listed = docker.ok(&["impair", "ls", "--format={{.interface}} {{.to}} {{.loss_ppm}}"]);
+    assert_eq!(listed, "eth1 [clab-images-b] 1000000\n");
+
+    let delayed = docker.ctl(&["impair", "set", "b", "--to=a", "--delay=1ms"]);
+    assert_eq!(delayed.code, 0);
+    assert_says(&delayed.stderr, &["the rule covers only the links of clab-images-b"]);
     docker.ok(&["lab", "down", FILE]);
 }
 
