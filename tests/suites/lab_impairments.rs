@@ -125,6 +125,8 @@ fn lab_up_names_the_impairments_that_it_cannot_keep() {
         &up(&lab, &unlinked),
         &["impairment of a:eth1 (delay 6ms)", "impairment of b:eth1 (link down)"],
     );
+    // The returning link would bypass this partition.
+    run(&lab, "impair rm a:eth0 --to b");
     up(&lab, TOPOLOGY);
     assert!(!listed(&lab).contains(":eth1"));
 
@@ -297,6 +299,49 @@ fn a_partition_outlasts_an_edit_that_removes_every_node() {
     let other = lab.ctl(&["lab", "up", "/tmp/other.clab.yml"]);
     assert_says(&other.stderr, &["cannot keep the impairment of a:eth0 to clab-x-b (loss 100%"]);
     assert_eq!(layers(&lab), OF_FILE);
+}
+
+#[test]
+fn lab_up_refuses_links_that_bypass_a_partition() {
+    let lab = Lab::new();
+    let linked = "
+name: x
+topology:
+  nodes: {a: {}, b: {}, c: {}, d: {}, sw: {kind: bridge}}
+  links:
+    - endpoints: ['a:eth1', 'b:eth1']
+    - endpoints: ['a:eth2', 'sw:p1']
+    - endpoints: ['c:eth1', 'sw:p2']
+";
+    let with = |link: &str| format!("{linked}    - endpoints: [{link}]\n");
+    let parallel = with("'a:eth3', 'b:eth3'");
+    up(&lab, linked);
+    run(&lab, "impair set a --to b --both-ways --loss 100%");
+
+    let snapshot = || [listed(&lab), run(&lab, "ps -q"), run(&lab, "network ls -q")];
+    let assert_refused = |text: &str, path: &str| {
+        let before = snapshot();
+        let refusal = try_up(&lab, text);
+        assert_eq!((refusal.code, snapshot()), (4, before), "{refusal:?}");
+        assert_says(&refusal.stderr, &[&format!("adds a path from {path}")]);
+        refusal.stderr
+    };
+    assert_refused(&parallel, "a:eth3 to b");
+    assert_refused(&with("'b:eth2', 'sw:p3'"), "a:eth2 to b");
+    assert_refused(&with("'b:eth2', 'c:eth2'"), "a:eth2 to b");
+    up(&lab, &with("'b:eth2', 'd:eth1'"));
+
+    // A partition that is kept for absent nodes counts too.
+    assert_ne!(try_up(&lab, &linked.replace("topology:", "topology:\n  defaults: {cmd: 'false'}")).code, 0);
+    for command in remedy(&assert_refused(&parallel, "a:eth3 to b")).split(" && ") {
+        run(&lab, command.strip_prefix("vswitchctl ").unwrap());
+    }
+    up(&lab, &parallel);
+    assert_eq!(listed(&lab), "");
+
+    // This partition leaves the links open on purpose.
+    run(&lab, "impair set a:eth0 --to b --loss 100%");
+    up(&lab, &with("'a:eth4', 'b:eth4'"));
 }
 
 /// Node `app` exits unless it reaches `db`.

@@ -547,8 +547,13 @@ topology:
     let refusal = first.fails(&words("impair set a --to clab-x-c --loss 100%"), 2);
     assert_says(&refusal, &["impair set clab-x-a:eth2 --to ADDRESS,224.0.0.0/4,ff00::/8"]);
 
-    // `lab down` also finds the settings that a failed edit has left on the other host.
+    // A partition whose sender is on the other host also keeps `lab up` from adding a path.
     let second = &cluster.labs[1];
+    first.ok(&words("impair rm a --to clab-x-b"));
+    second.ok_again(&words("impair set b --to clab-x-a --loss 100%"));
+    assert_eq!(up(&format!("{text}    - endpoints: ['b:eth2', 'sw:p3']\n")), 4);
+
+    // `lab down` also finds the settings that a failed edit has left on the other host.
     second.ok(&words("impair set b:eth1 --loss 100%"));
     assert_ne!(up(&text.replace("topology:", "topology:\n  defaults: {cmd: 'false'}")), 0);
     assert!(second.names().is_empty());

@@ -33,6 +33,7 @@ use crate::discovery::Discovery;
 use crate::engine::{Engine, default_runtime, installed};
 use crate::file::check;
 use crate::json_lines::{line, receive};
+use crate::partitions::Partition;
 use crate::protocol::{Definition, Hello, HostState, Request, Response};
 use crate::remote_nodes::{self, RemoteNodes};
 use crate::remove::Remover;
@@ -266,6 +267,11 @@ impl Agent {
             None => None,
         };
 
+        let partitions = match self.directory.as_ref().filter(|_| self.definition.is_some()) {
+            Some(directory) => Partition::all(&discovery.statuses, &directory.kept_impairments())?,
+            None => Vec::new(),
+        };
+
         let disks = self.directory.as_ref().map(|directory| nodes::disks(&directory.vms()));
         let state = HostState {
             found: discovery.found(),
@@ -277,6 +283,7 @@ impl Agent {
                 .directory
                 .as_ref()
                 .is_some_and(|own| !own.kept_impairments().nodes().is_empty()),
+            partitions,
             other_daemon: discovery.other_daemon.clone(),
             ..HostState::default()
         };

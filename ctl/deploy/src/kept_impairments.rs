@@ -23,12 +23,16 @@ use vswitch_proto::id::Name;
 use crate::directory::failed;
 use crate::discovery::NodeStatus;
 use crate::impairments;
+use crate::partitions::OpenPaths;
 
 /// End of the name of each file, which starts with the node's name.
 const SUFFIX: &str = ".impairments.json";
 
 /// Name of the file that holds the [`Owner`].
 const OWNER: &str = "impairments-of.json";
+
+/// Name of the file that holds the [`OpenPaths`] of a `lab up` that has not succeeded yet.
+const OPEN_PATHS: &str = "open-paths.json";
 
 /// The lab that the settings belong to. It is recorded while `lab up` may remove the lab's last container on this host, and stays if that
 /// has happened.
@@ -332,6 +336,19 @@ impl KeptImpairments {
         remove_file(&self.directory.join(OWNER))
     }
 
+    pub fn open_paths(&self) -> OpenPaths {
+        let bytes = fs::read(self.directory.join(OPEN_PATHS)).unwrap_or_default();
+        serde_json::from_slice(&bytes).unwrap_or_default()
+    }
+
+    pub fn set_open_paths(&self, paths: &OpenPaths) -> Result<(), Failure> {
+        let path = self.directory.join(OPEN_PATHS);
+        if paths.is_empty() {
+            return remove_file(&path);
+        }
+        private_file::write(&path, &serde_json::to_vec(paths).expect("it is plain data"))
+    }
+
     /// Does to a node's settings what `impair rm` does to those in vswitchd. Returns whether the target has selected any.
     pub fn remove_impairments(&self, node: &str, target: &ImpairmentTarget) -> Result<bool, Failure> {
         let to = ImpairmentRule::new(target.to.clone(), Impairment::default()).to;
@@ -381,6 +398,7 @@ impl KeptImpairments {
 
     pub fn clear(&self) -> Result<(), Failure> {
         self.retain(|_| false)?;
+        self.set_open_paths(&OpenPaths::new())?;
         self.remove_owner()
     }
 

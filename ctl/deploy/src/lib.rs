@@ -37,6 +37,7 @@ mod node_files;
 mod other_daemons;
 mod outcome;
 mod ownership;
+mod partitions;
 mod protocol;
 mod query;
 mod records;

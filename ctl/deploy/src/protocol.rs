@@ -13,6 +13,7 @@ use crate::copies::Cleanup;
 use crate::discovery::NodeStatus;
 use crate::disk_owner::{DiskStatus, Owner};
 use crate::engine::Runtime;
+use crate::partitions::Partition;
 use crate::remote_nodes::RemoteNodes;
 use crate::shared_names::SharedName;
 use crate::transfer::Entry;
@@ -189,6 +190,9 @@ pub struct HostState {
     /// Whether the host keeps impairments for absent nodes. Only commands that lock the lab ask.
     #[serde(default)]
     pub has_kept_impairments: bool,
+    /// The user's partitions, whose senders are on this host. Only `lab up` asks.
+    #[serde(default)]
+    pub partitions: Vec<Partition>,
 }
 
 impl HostState {

@@ -20,8 +20,10 @@ use crate::disk_owner::file_ids;
 use crate::engine::Runtime;
 use crate::file::{LabFile, check_path, read_env_files, read_startup_configs};
 use crate::hosts::{LocalHost, message_prefix};
+use crate::kept_impairments::KeptImpairments;
 use crate::outcome::{self, FailedNodes};
 use crate::ownership::Claimant;
+use crate::partitions::{self, OpenPaths};
 use crate::protocol::{Definition, HostState, Request, Strictness};
 use crate::query::no_lab;
 use crate::revisions;
@@ -199,6 +201,7 @@ impl Up {
             state = self.discover(coordinator).await?;
         }
 
+        let kept = KeptImpairments::new(&self.here.labs.join(self.lab.name.as_str()));
         if self.reconfigure {
             let plans =
                 state.iter().map(|(host, state)| (host.clone(), plan::down(&state.found, host.is_none())));
@@ -207,6 +210,8 @@ impl Up {
             coordinator.ask(self.claimant.deletions(&state, &self.here), &never()).await?;
             coordinator.remove(&plans.collect()).await?;
             state = self.discover(coordinator).await?;
+        } else {
+            kept.set_open_paths(&partitions::check(&self.lab, &state, &kept.open_paths())?)?;
         }
 
         // Retry once on a conflict or a missing object. The cause may be a concurrent command for another lab, or an operation
@@ -218,6 +223,7 @@ impl Up {
             }
             result => result?,
         }
+        kept.set_open_paths(&OpenPaths::new())?;
 
         let nodes = self.lab.nodes.values().filter(|node| node.kind == Kind::Linux);
         let watches = nodes.map(|node| (node.host.clone(), (Request::Watch, Vec::new()))).collect();
