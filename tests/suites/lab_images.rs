@@ -113,6 +113,26 @@ fn a_rebuilt_image_recreates_its_nodes(bench: &Bench<'_>) {
     bench.ctl(&["lab", "down", FILE], 0, &[]);
 }
 
+fn a_new_image_never_deletes_a_volume(bench: &Bench<'_>) {
+    let up = ["lab", "up", FILE];
+    let build = |version: &str| {
+        bench.build(version);
+        bench.engine(&["import", "--change=VOLUME /data", "/tmp/app.tar", "db:1"]);
+    };
+    build("old");
+    bench.write(FILE, "name: x", "db: {image: 'db:1', network-mode: none}");
+    bench.ctl(&up, 0, &[]);
+    bench.engine(&["exec", "clab-x-db", "sh", "-c", "echo rows >/data/table"]);
+
+    build("new");
+    bench.ctl(&up, 4, &["the image db:1 changed", "its volume at /data", "remove the container clab-x-db"]);
+    assert_eq!(bench.engine(&["exec", "clab-x-db", "cat", "/version", "/data/table"]), "old\nrows");
+
+    bench.ctl(&["lab", "up", "--reconfigure", FILE], 0, &[]);
+    assert_eq!(bench.engine(&["exec", "clab-x-db", "cat", "/version"]), "new");
+    bench.ctl(&["lab", "down", FILE], 0, &[]);
+}
+
 fn failed_jobs_and_commands_are_errors(bench: &Bench<'_>) {
     let (up, strict) = (["lab", "up", FILE], ["lab", "up", "--strict", FILE]);
     bench.write(FILE, "name: x", "a: {network-mode: none, exec: ['false']}");
@@ -246,6 +266,7 @@ fn check(lab: &Lab, engine: &str, flags: &str) {
     bench.build("one");
 
     a_rebuilt_image_recreates_its_nodes(&bench);
+    a_new_image_never_deletes_a_volume(&bench);
     failed_jobs_and_commands_are_errors(&bench);
     values_with_several_lines_stay_off_the_command_line(&bench);
     a_daemon_spares_the_nodes_of_another(&bench);

@@ -53,6 +53,9 @@ pub struct NodeStatus {
     /// The reason to recreate the container even if the topology file has not changed.
     #[serde(skip)]
     pub outdated: Option<String>,
+    /// See [`FoundNode::volume`].
+    #[serde(skip)]
+    pub volume: Option<String>,
     /// The engine that runs the container, or `None` if `vswitchd` runs it.
     #[serde(skip)]
     pub runtime: Option<Runtime>,
@@ -289,6 +292,7 @@ impl Discovery {
                 is_restarted: status.state == RESTARTED,
                 exit_code: status.exit_code,
                 outdated: status.outdated.clone(),
+                volume: status.volume.clone(),
                 digest: status.digest.clone(),
                 settings: status.settings.clone(),
                 links: status.links.clone(),
@@ -415,6 +419,7 @@ impl NodeStatus {
 
     fn of_engine(runtime: Runtime, container: Inspected) -> NodeStatus {
         let owner_of_network = container.owner_of_network().map(String::from);
+        let volume = container.volume();
         let endpoints = container.network_settings.networks.unwrap_or_default();
         let first = |address: fn(&super::engine::InspectedEndpoint) -> &String| {
             endpoints.values().map(address).find(|address| !address.is_empty()).cloned().unwrap_or_default()
@@ -422,6 +427,7 @@ impl NodeStatus {
 
         NodeStatus {
             owner_of_network,
+            volume,
             name: container.name.trim_start_matches('/').into(),
             container_id: container.id,
             image: container.config.image,

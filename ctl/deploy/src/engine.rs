@@ -62,6 +62,15 @@ pub struct Inspected {
     pub host_config: InspectedHostConfig,
     #[serde(default)]
     pub network_settings: InspectedNetworks,
+    #[serde(default)]
+    mounts: Option<Vec<InspectedMount>>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct InspectedMount {
+    r#type: String,
+    destination: String,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -100,6 +109,12 @@ pub struct InspectedHostConfig {
 impl Inspected {
     pub fn label(&self, key: &str) -> Option<&str> {
         self.config.labels.as_ref()?.get(key).map(String::as_str)
+    }
+
+    /// Returns the path of the container's first volume. Labs use only bind mounts, so it comes from the image.
+    pub fn volume(&self) -> Option<String> {
+        let volume = self.mounts.iter().flatten().find(|mount| mount.r#type == "volume")?;
+        Some(volume.destination.clone())
     }
 
     /// Whether this container is a real lab node, rather than a container that inherited a node's labels from a committed image.

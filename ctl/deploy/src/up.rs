@@ -181,6 +181,22 @@ async fn lock(
     }
 }
 
+/// Refuses to delete a node's volume if the user has asked for no change of that node.
+fn check_volumes(lab: &Lab, state: &Hosts<HostState>) -> Result<(), Failure> {
+    let found: Hosts<_> = state.iter().map(|(host, state)| (host.clone(), state.found.clone())).collect();
+    let Some((node, reason)) = plan::endangered_node(lab, &found) else { return Ok(()) };
+
+    let volume = found.get(&node.host).and_then(|found| found.nodes.get(&node.name)?.volume.as_deref());
+    let message = format!(
+        "node {} must be recreated, because {reason}, but that would delete its volume at {}: save what you need, then remove the \
+         container {} with Docker or Podman, or run lab up with --reconfigure",
+        node.name,
+        volume.unwrap_or_default(),
+        node.container
+    );
+    Err(Failure::new(CONFLICT, message))
+}
+
 impl Up {
     async fn deploy(&mut self, coordinator: &mut Coordinator) -> Result<(), Failure> {
         self.check_reachable(coordinator)?;
@@ -211,6 +227,7 @@ impl Up {
             coordinator.remove(&plans.collect()).await?;
             state = self.discover(coordinator).await?;
         } else {
+            check_volumes(&self.lab, &state)?;
             kept.set_open_paths(&partitions::check(&self.lab, &state, &kept.open_paths())?)?;
         }
 

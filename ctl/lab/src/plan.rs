@@ -56,6 +56,9 @@ pub struct FoundNode {
     /// The reason to recreate the container even if the topology file has not changed, such as a newer image.
     #[serde(default)]
     pub outdated: Option<String>,
+    /// Path of a volume that the container's image declares, and that is deleted with the container.
+    #[serde(default)]
+    pub volume: Option<String>,
     /// [Digest](Lab::digest) of the settings and links that the node was created with.
     pub digest: String,
     /// [Digests](Lab::setting_digests) of the node's settings. Empty if the node does not have that label.
@@ -162,6 +165,26 @@ pub fn explain(lab: &Lab, found: &Hosts<Found>) -> Vec<String> {
         }
     }
     lines
+}
+
+/// Returns a node that would lose a volume only because a container is [outdated](FoundNode::outdated), together with the reason.
+pub fn endangered_node<'a>(lab: &'a Lab, found: &Hosts<Found>) -> Option<(&'a Node, String)> {
+    let is_starting = is_starting(lab, found);
+    for (host, found) in found {
+        let part = lab.part(host.as_ref());
+        let mut current = found.clone();
+        current.nodes.values_mut().for_each(|there| there.outdated = None);
+
+        for (name, there) in found.nodes.iter().filter(|(_, there)| there.volume.is_some()) {
+            if let Some(node) = part.nodes.get(name)
+                && let Change::Create(reason) = Change::of(&part, node, found, is_starting)
+                && !matches!(Change::of(&part, node, &current, is_starting), Change::Create(_))
+            {
+                return Some((&lab.nodes[name], there.outdated.clone().unwrap_or(reason)));
+            }
+        }
+    }
+    None
 }
 
 /// Computes, for each host, the plan that brings the lab in line with its topology file.
