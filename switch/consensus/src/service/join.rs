@@ -18,7 +18,7 @@ use super::error::ClusterError;
 use super::exposure::{self, UndecidedJoin};
 use super::lifecycle::LOG;
 use super::member::Member;
-use super::{ClusterHandle, Config, own_cluster, reachability};
+use super::{ClusterHandle, Config, own_cluster, reachability, reconcile_members};
 use crate::identity::{
     Identity, IdentityError, PublicKey, Secret, digest, make_private_dir, new_key, node_of,
 };
@@ -131,6 +131,10 @@ impl ClusterHandle {
         if let Err(error) = self.wait_for_state(&nodes).await {
             return Err(self.withdraw(&nodes, error).await?);
         }
+
+        // The check calls other nodes, whose addresses a background task may not have passed to the transport yet.
+        let member = self.member()?;
+        reconcile_members::note_nodes(&member, &member.state());
         if !may_expose && let Err(refusal) = exposure::check_join(self, node).await {
             return Err(self.undo_join(refusal).await?);
         }
