@@ -358,6 +358,13 @@ fn a_limit_drops_the_excess_and_zeros_remove_the_impairment() {
     wait_until("the queue overflows", overflowed, |frames| *frames >= 7);
     for _ in 0..2 {
         lab.ok(&["impair", "set", "a:eth1", "--delay=0ms", "--loss=0%", "--limit=3", "--seed=1"]);
-        assert_eq!(lab.ok(&["impair", "ls", "-q"]), "");
+        assert_eq!(lab.ok(&["impair", "ls", "--format={{.delay_us}} {{.source}}"]), "0 user\n");
     }
+
+    // The zeros only override the file's settings.
+    lab.ok(&["impair", "rm", "a:eth1"]);
+    assert_says(&lab.ok(&["impair", "ls"]), &["delay 60s, limit 9"]);
+    lab.ok(&["impair", "set", "b:eth1", "--delay=1s"]);
+    lab.ok(&["impair", "set", "b:eth1", "--delay=0ms", "--loss=0%", "--limit=3", "--seed=1"]);
+    assert_eq!(lab.ok(&["impair", "ls", "-q"]), "");
 }

@@ -352,7 +352,8 @@ fn one_file_runs_under_several_names() {
             scope.spawn(|| lab.ok(&["lab", "up", name, FILE]));
         }
     });
-    assert_eq!(lab.ok(&["impair", "ls", "-q"]), "clab-ci-1-a:eth1\nclab-ci-2-a:eth1\n");
+    let listed = lab.ok(&["impair", "ls", "--format={{.container}}:{{.interface}}"]);
+    assert_eq!(listed, "clab-ci-1-a:eth1\nclab-ci-2-a:eth1\n");
 
     lab.ok(&["lab", "down", "--name=ci-1", "--cleanup", FILE]);
     lab.ok(&["lab", "exec", "--name=ci-2", "a", "busybox", "ping", "-c1", "-W60", "192.0.2.2"]);
