@@ -267,9 +267,11 @@ impl Agent {
             None => None,
         };
 
-        let partitions = match self.directory.as_ref().filter(|_| self.definition.is_some()) {
-            Some(directory) => Partition::all(&discovery.statuses, &directory.kept_impairments())?,
-            None => Vec::new(),
+        let partitions = match &self.directory {
+            Some(directory) if self.definition.is_some() => {
+                Partition::all(&discovery.statuses, &directory.kept_impairments())?
+            }
+            _ => Vec::new(),
         };
 
         let disks = self.directory.as_ref().map(|directory| nodes::disks(&directory.vms()));

@@ -214,7 +214,7 @@ impl Discovery {
 
             // A daemon keeps the nodes that it has linked, even if its socket has moved since.
             let is_linked = statuses.get(&key).is_some_and(|known| known.namespace == status.namespace);
-            if let Some(socket) = socket.filter(|_| !is_linked) {
+            if !is_linked && let Some(socket) = socket {
                 match Daemon::at(&socket, own.get_or_try_init(|| own_socket(client)).await?).await {
                     Daemon::This => {}
                     Daemon::Other => {

@@ -1,6 +1,6 @@
 //! Passes the variables of a node's `env-files` to Docker or Podman, but not on the command line, which every user can read.
 //!
-//! Most go into a private file. That file cannot hold a line break, so a value with several lines goes into the environment of the
+//! The variables normally go into a private file. It cannot hold a line break, so a value with several lines goes into the environment of the
 //! `docker` or `podman` command, which `--env=NAME` copies into the container.
 
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! What nodes on another host write into their bind mounts outlasts the lab.
+//! Files that nodes on another host write into their bind mounts outlast the lab.
 
 use std::fs;
 

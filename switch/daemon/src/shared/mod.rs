@@ -130,7 +130,7 @@ pub struct Fabrics {
     pub rootless: Option<Result<RootlessFabric, String>>,
 }
 
-/// What the daemon knows about its switch ports beyond the state.
+/// Information about the switch ports that is not part of the state.
 #[derive(Default)]
 pub struct SwitchPorts {
     pub problems: PortProblems,
