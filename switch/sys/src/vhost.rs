@@ -21,7 +21,7 @@ mod virtqueue;
 
 pub use memory::{GuestMemory, MapError, SharedRegion};
 pub use notifier::Notifier;
-pub use virtqueue::{Layout, RingError, Virtqueue};
+pub use virtqueue::{GuestFrame, Layout, RingError, Virtqueue};
 
 /// Maximum number of file descriptors in a message (SCM_MAX_FD). The kernel would close any that do not fit into the buffer, and
 /// closing a descriptor can block.

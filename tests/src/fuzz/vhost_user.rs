@@ -83,6 +83,16 @@ pub fn virtqueue(data: &[u8]) {
     for _ in 0..SIZE {
         let before = queue.position();
         let Ok(1..) = queue.refresh() else { break };
+        if mode & 0x84 == 0x80 {
+            take_batch(&mut queue, &file, header_bytes);
+        } else if mode & 0x84 == 0x84 {
+            put_batch(&mut queue, &file);
+        }
+        if queue.position() != before {
+            queue.publish();
+            continue;
+        }
+
         if mode & 4 == 0 {
             let mut expected = chain(&memory_in(&file), before);
             let mut buffer = [0; 200];
@@ -106,6 +116,55 @@ pub fn virtqueue(data: &[u8]) {
     assert!(read_all(&file) == file_with(&memory_in(&file)), "bytes outside the guest's memory were written");
 }
 
+/// Takes a batch whose third frame is refused. The frames must match the model.
+fn take_batch(queue: &mut Virtqueue, file: &File, skip: usize) {
+    let memory = memory_in(file);
+    let start = queue.position();
+
+    let mut taken = 0;
+    queue.take_batch(SIZE, skip, |frame| {
+        let mut buffer = [0; 200];
+        let bytes = frame.copy_to(&mut buffer);
+        let expected = chain(&memory, start.wrapping_add(taken)).expect("the chain is valid");
+        assert!(buffer[..bytes].iter().eq(expected.iter().skip(skip).take(200)));
+
+        let is_accepted = taken < 2;
+        taken += u16::from(is_accepted);
+        is_accepted
+    });
+    assert_eq!(queue.position(), start.wrapping_add(taken));
+}
+
+/// Puts a batch of frames. Nothing but their buffers and the used ring may change.
+fn put_batch(queue: &mut Virtqueue, file: &File) {
+    let mut expected = memory_in(file);
+    let original = expected.clone();
+    let start = queue.position();
+    let frames: [&[u8]; 4] = [&[1; 14], &[2; 33], &[3; 64], &[4; 150]];
+
+    let Ok(count) = queue.put_batch(frames.len(), frames.iter().map(|frame| ([0; 12], *frame))) else {
+        return;
+    };
+    assert_eq!(queue.position(), start.wrapping_add(count as u16));
+
+    let mut entries = Vec::new();
+    for (frame, ahead) in frames[..count].iter().zip(0..) {
+        let position = start.wrapping_add(ahead);
+        let head = head(&original, position);
+        let [address, room, flags, _] = fields(&original[16 * head..]);
+        let written = [&[0; 10][..], &[1, 0], frame].concat();
+        assert!(head < SIZE && flags == 2 && written.len() <= room);
+
+        expected[address..][..written.len()].copy_from_slice(&written);
+        entries.push((position, [head as u32, written.len() as u32]));
+    }
+    for (position, entry) in entries {
+        let at = USED + 4 + 8 * (usize::from(position) % SIZE);
+        expected[at..][..8].copy_from_slice(entry.map(u32::to_le_bytes).as_flattened());
+    }
+    assert!(memory_in(file) == expected, "the batch wrote something else");
+}
+
 fn file_with(memory: &[u8]) -> Vec<u8> {
     let mut file = vec![GAP; FILE_BYTES];
     for (offset, address, bytes) in REGIONS {
@@ -125,15 +184,27 @@ fn memory_in(file: &File) -> Vec<u8> {
     REGIONS.map(|(offset, _, bytes)| &all[offset..][..bytes]).concat()
 }
 
+fn number(bytes: &[u8]) -> usize {
+    bytes.iter().rev().fold(0, |sum, byte| sum << 8 | usize::from(*byte))
+}
+
+/// Returns the index of the first descriptor at a position of the available ring.
+fn head(memory: &[u8], position: u16) -> usize {
+    number(&memory[AVAILABLE + 4 + 2 * (usize::from(position) % SIZE)..][..2])
+}
+
+/// Returns the address, length, flags and next index of a descriptor.
+fn fields(descriptor: &[u8]) -> [usize; 4] {
+    [0..8, 8..12, 12..14, 14..16].map(|field| number(&descriptor[field]))
+}
+
 /// Returns the bytes of the chain at a position of the available ring, or `None` if the chain is invalid.
 fn chain(memory: &[u8], position: u16) -> Option<Vec<u8>> {
-    let number = |bytes: &[u8]| bytes.iter().rev().fold(0, |sum, byte| sum << 8 | usize::from(*byte));
-    let mut index = number(&memory[AVAILABLE + 4 + 2 * (usize::from(position) % SIZE)..][..2]);
+    let mut index = head(memory, position);
     let (mut table, mut is_indirect, mut frame) = (&memory[..16 * SIZE], false, Vec::new());
     for _ in 0..512 {
         let descriptor = table.get(16 * index..16 * (index + 1))?;
-        let [address, bytes, flags, next] =
-            [0..8, 8..12, 12..14, 14..16].map(|field| number(&descriptor[field]));
+        let [address, bytes, flags, next] = fields(descriptor);
         if flags & 4 != 0 {
             // An indirect table ends with its region at the latest.
             let end = REGIONS.iter().map(|(_, start, length)| start + length).find(|end| address < *end);

@@ -12,6 +12,10 @@ use std::sync::atomic::{AtomicU16, AtomicU32, compiler_fence, fence};
 
 use super::memory::{GuestMemory, Region};
 
+mod batch;
+
+pub use batch::GuestFrame;
+
 // Flags of a descriptor.
 const NEXT: u16 = 1;
 const WRITE: u16 = 2;
@@ -30,7 +34,7 @@ const DESCRIPTORS_MAX: usize = 512;
 const SPARE_DESCRIPTORS: usize = 16;
 const BUFFER_BYTES_MIN: usize = 128;
 
-/// Distance, in chains, at which buffers are prefetched. Most of the time for a frame goes to fetching it from the guest's CPU.
+/// Distance, in chains, at which buffers are prefetched outside a batch.
 const PREFETCH_DISTANCE: u16 = 16;
 
 /// The position of a virtqueue in the guest's physical memory.
@@ -168,10 +172,23 @@ impl Virtqueue {
         Ok(count)
     }
 
+    /// Like [`Virtqueue::refresh`], but reads the guest's index only if fewer than `wanted` chains are known to be available. That
+    /// read is usually a cache miss.
+    #[inline]
+    pub fn refresh_for(&mut self, wanted: usize) -> Result<u16, RingError> {
+        if usize::from(self.available()) < wanted { self.refresh() } else { Ok(self.available()) }
+    }
+
+    /// Returns the number of unprocessed chains that were available at the last [`Virtqueue::refresh`].
+    #[inline(always)]
+    fn available(&self) -> u16 {
+        self.known.wrapping_sub(self.next)
+    }
+
     /// Prefetches the start of the buffers that follow the next chain, so that their cache misses overlap with other work.
     #[inline(always)]
     fn prefetch(&mut self, direction: u16) {
-        let end = self.known.wrapping_sub(self.next).min(PREFETCH_DISTANCE);
+        let end = self.available().min(PREFETCH_DISTANCE);
         for ahead in self.prefetched.max(1)..end {
             let descriptor = self.descriptor(self.head(self.next.wrapping_add(ahead)));
             if let Some((at, _)) = self.largest.locate(descriptor.address) {
@@ -230,32 +247,34 @@ impl Virtqueue {
     #[inline]
     pub fn put(
         &mut self,
-        mut header: [u8; HEADER_BYTES],
+        header: [u8; HEADER_BYTES],
         header_bytes: usize,
         start: &[u8],
         rest: &[IoSlice<'_>],
         merges: bool,
     ) -> Result<bool, RingError> {
-        if self.next == self.known && self.refresh()? == 0 {
+        if self.refresh_for(1)? == 0 {
             return Ok(false);
         }
 
         self.prefetch(WRITE);
-        header[10..].copy_from_slice(&1u16.to_le_bytes());
         let bytes = header_bytes + start.len() + rest.iter().map(|piece| piece.len()).sum::<usize>();
 
         let head = self.head(self.next);
         let single = self.single_buffer(head, WRITE).filter(|(_, room)| *room >= bytes);
         let Some((at, _)) = single.filter(|_| header_bytes == HEADER_BYTES) else {
-            return self.put_scattered(&mut header[..header_bytes], start, rest, bytes, merges);
+            return self.put_scattered(
+                &mut for_one_buffer(header)[..header_bytes],
+                start,
+                rest,
+                bytes,
+                merges,
+            );
         };
 
         // SAFETY: `at` points to at least `bytes` bytes of guest memory, which is the length of the header and all pieces.
         unsafe {
-            // In DPDK's buffers, the header is in a separate cache line, which stays with the guest if it is not written.
-            if at.cast::<[u8; HEADER_BYTES]>().read() != header {
-                at.cast::<[u8; HEADER_BYTES]>().write(header);
-            }
+            write_header(at, header);
             copy_nonoverlapping(start.as_ptr(), at.add(HEADER_BYTES), start.len());
             let mut to = at.add(HEADER_BYTES + start.len());
             for piece in rest {
@@ -459,6 +478,30 @@ impl Virtqueue {
         debug_assert!(index < 3 + 4 * usize::from(self.size));
         // SAFETY: as in `available_word`.
         unsafe { AtomicU16::from_ptr(self.used.add(index)) }
+    }
+}
+
+/// Sets the field of a virtio-net header that counts the frame's buffers.
+#[inline(always)]
+fn for_one_buffer(mut header: [u8; HEADER_BYTES]) -> [u8; HEADER_BYTES] {
+    header[10..].copy_from_slice(&1u16.to_le_bytes());
+    header
+}
+
+/// Writes the header of a frame that has a single buffer.
+///
+/// # Safety
+/// `at` must point to [`HEADER_BYTES`] bytes of guest memory.
+#[inline(always)]
+unsafe fn write_header(at: *mut u8, header: [u8; HEADER_BYTES]) {
+    let header = for_one_buffer(header);
+    let at = at.cast::<[u8; HEADER_BYTES]>();
+    // SAFETY: guaranteed by the caller.
+    unsafe {
+        // In DPDK's buffers, the header is in a separate cache line, which stays with the guest if it is not written.
+        if at.read() != header {
+            at.write(header);
+        }
     }
 }
 
