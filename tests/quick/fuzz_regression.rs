@@ -107,6 +107,7 @@ macro_rules! targets {
 
 targets!(
     forward_path,
+    burst,
     api_decoding,
     stream_decoding,
     docker_calls,

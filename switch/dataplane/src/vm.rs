@@ -61,6 +61,17 @@ pub const BACKLOG: i32 = 8;
 /// Maximum time for which dropping a device waits for its control thread.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Fewer frames than this are written to a ring one by one, which prefetches the buffers of later frames.
+const BATCH_MIN: usize = 3;
+
+/// The virtio-net header and the bytes of each of several frames.
+pub(crate) trait Frames<'f>:
+    ExactSizeIterator<Item = (&'f [u8; HEADER_BYTES], &'f [u8])> + Clone
+{
+}
+
+impl<'f, I: ExactSizeIterator<Item = (&'f [u8; HEADER_BYTES], &'f [u8])> + Clone> Frames<'f> for I {}
+
 /// How frames travel between a guest and the switch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Protocol {
@@ -274,7 +285,9 @@ impl VmDevice {
             self.check_source(burst);
         }
         if self.captures.are_running() {
-            burst.frames().for_each(|raw| self.captures.record(true, &[IoSlice::new(raw)]));
+            for (header, frame) in burst.frames().filter_map(<[u8]>::split_first_chunk) {
+                self.captures.record(true, header, frame, &[]);
+            }
         }
         readiness
     }
@@ -305,20 +318,30 @@ impl VmDevice {
     /// afterward; see [`VmDevice::claim_flush`].
     #[inline]
     pub(crate) fn send(&self, pieces: &[IoSlice<'_>]) -> Result<(), SendError> {
-        let sent = self.shared.with_channel(&self.shared.to_guest, |channel| self.send_to(channel, pieces));
+        let (first, rest) = pieces.split_first().expect("a frame has a header");
+        let (header, start) = first.split_first_chunk().expect("the header is in one piece");
+        let send = |channel: &mut _| self.send_to(channel, header, start, rest);
+        let sent = self.shared.with_channel(&self.shared.to_guest, send);
         sent.unwrap_or(Err(SendError::Disconnected))
     }
 
     /// Queues frames like [`VmDevice::send`] until one is refused, and returns the number of queued frames.
     #[inline]
-    pub(crate) fn send_all<'f, const PIECES: usize>(
-        &self,
-        frames: impl Iterator<Item = [IoSlice<'f>; PIECES]>,
-    ) -> usize {
+    pub(crate) fn send_all<'f>(&self, frames: impl Frames<'f>) -> usize {
         let mut count = 0;
         self.shared.with_channel(&self.shared.to_guest, |channel| {
-            for pieces in frames {
-                if self.send_to(channel, &pieces)?.is_err() {
+            if let Channel::Ring(ring) = channel
+                && frames.len() >= BATCH_MIN
+                && !self.captures.are_running()
+            {
+                count = ring.send_batch(frames.clone())?;
+            }
+            if count == frames.len() {
+                return Ok(());
+            }
+
+            for (header, frame) in frames.skip(count) {
+                if self.send_to(channel, header, frame, &[])?.is_err() {
                     break;
                 }
                 count += 1;
@@ -332,17 +355,17 @@ impl VmDevice {
     fn send_to(
         &self,
         channel: &mut Channel<StreamWriter>,
-        pieces: &[IoSlice<'_>],
+        header: &[u8; HEADER_BYTES],
+        start: &[u8],
+        rest: &[IoSlice<'_>],
     ) -> Result<Result<(), SendError>, CloseReason> {
-        let (first, rest) = pieces.split_first().expect("a frame has a header");
-        let (header, start) = first.split_first_chunk::<HEADER_BYTES>().expect("the header is in one piece");
         let sent = match channel {
             Channel::Closed => Err(SendError::Disconnected),
             Channel::Ring(ring) => ring.send(header, start, rest)?,
             Channel::Stream(stream) => stream.send(header, start, rest, &self.shared.epoll)?,
         };
         if sent.is_ok() && self.captures.are_running() {
-            self.captures.record(false, pieces);
+            self.captures.record(false, header, start, rest);
         }
         Ok(sent)
     }

@@ -13,7 +13,7 @@ use nix::sys::eventfd::EventFd;
 use nix::sys::timerfd::TimerFd;
 use slotmap::KeyData;
 use vswitch_datapath::budget::{Cost, Readiness};
-use vswitch_datapath::forward::{Decision, DropReason, EntryPoint, Fdb};
+use vswitch_datapath::forward::{DropReason, EntryPoint, Fdb};
 use vswitch_datapath::frame::headers::{PROTOCOL_TCP, PROTOCOL_UDP};
 use vswitch_datapath::frame::packet::{PROTOCOL_ICMP, PROTOCOL_ICMPV6, Packet};
 use vswitch_datapath::frame::{self, Frame};
@@ -192,10 +192,13 @@ impl Gateway {
         self.io.poll(timer, TIMER)
     }
 
-    /// Whether a frame between two containers is a reply in a hairpin connection, and so must go through the gateway.
+    /// Returns a test for replies in hairpin connections, which must go through the gateway although they are frames between two
+    /// containers. Returns `None` if there is no such connection.
     #[inline]
-    pub fn is_hairpinned_reply(&self, decision: &Decision<'_>, frame: &Frame<'_>) -> bool {
-        self.io.hairpins.is_hairpinned_reply(decision, frame)
+    pub fn hairpin_filter(&self) -> Option<impl Fn(&EntryPoint<'_>, &Frame<'_>) -> bool> {
+        let hairpins = &self.io.hairpins;
+        let filter = |entry: &EntryPoint<'_>, frame: &Frame<'_>| hairpins.is_hairpinned_reply(entry, frame);
+        hairpins.expects_replies().then_some(filter)
     }
 
     /// Drops the datagrams from these UDP ports of the container on `port`, until its ports are published or the time `until`.

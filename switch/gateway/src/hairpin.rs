@@ -13,7 +13,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockWriteGuard};
 
-use vswitch_datapath::forward::{Decision, EntryPoint};
+use vswitch_datapath::forward::EntryPoint;
 use vswitch_datapath::frame::Frame;
 use vswitch_datapath::frame::headers::{Headers, PROTOCOL_TCP};
 use vswitch_datapath::gateway::clients::LocalClient;
@@ -171,15 +171,15 @@ impl HairpinTable {
         divert(flow.vni, flow.container, flow.client, is_diverted)
     }
 
-    /// Whether a frame between two containers is a reply in a hairpin connection, and so must go through the NAT gateway.
+    /// Whether any frame could be a hairpinned reply. Unlike the test of a frame, this takes no lock.
     #[inline]
-    pub fn is_hairpinned_reply(&self, decision: &Decision<'_>, frame: &Frame<'_>) -> bool {
+    pub fn expects_replies(&self) -> bool {
         self.reply_count.load(Ordering::Relaxed) > 0
-            && decision.entry.is_some_and(|entry| self.expects(&entry, frame))
     }
 
+    /// Whether a frame between two containers is a reply in a hairpin connection, and so must go through the NAT gateway.
     #[cold]
-    fn expects(&self, entry: &EntryPoint<'_>, frame: &Frame<'_>) -> bool {
+    pub fn is_hairpinned_reply(&self, entry: &EntryPoint<'_>, frame: &Frame<'_>) -> bool {
         let flow = Headers::parse(frame.bytes()).and_then(|headers| {
             let is_segment = headers.protocol == PROTOCOL_TCP && !headers.is_fragment(frame.bytes());
             let ports =

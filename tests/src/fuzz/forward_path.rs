@@ -36,7 +36,7 @@ use vswitch_proto::wire::vnet_hdr::{HEADER_BYTES, VnetHdr};
 
 use super::script::Script;
 
-const PORTS: u8 = 8;
+pub(super) const PORTS: u8 = 8;
 const MTU: u32 = 1500;
 const GATEWAY_IPV4: Ipv4Addr = Ipv4Addr::new(172, 17, 0, 1);
 const GATEWAY: Gateway = Gateway {
@@ -52,11 +52,11 @@ pub fn forward_path(data: &[u8]) {
     while world.step(&mut script).is_some() {}
 }
 
-fn vni(port: u8) -> Vni {
+pub(super) fn vni(port: u8) -> Vni {
     if port.is_multiple_of(2) { Vni::new(1).expect("not 0") } else { Vni::new(2).expect("not 0") }
 }
 
-fn mac(last: u8) -> MacAddr {
+pub(super) fn mac(last: u8) -> MacAddr {
     MacAddr([2, 0x42, 172, 17, 0, last])
 }
 
@@ -134,7 +134,7 @@ impl ForwardWorld {
         let verdict = decision.verdict;
         self.check_verdict(&decision, port, &frame);
 
-        self.check_run(&decision, port, &frame);
+        self.check_run(&decision, port, &frame, raw);
 
         // A forwarder without caches must decide the same.
         let mut cold = Forwarder::new(self.fdb.clone(), ForwardConfig { storm: None, gateway: None });
@@ -186,12 +186,15 @@ impl ForwardWorld {
 
 impl ForwardWorld {
     /// Checks that a frame joins the run of an ordinary packet with the same MAC addresses only if it gets the same decision.
-    fn check_run(&self, decision: &Decision<'_>, port: u8, frame: &Frame<'_>) {
+    fn check_run(&self, decision: &Decision<'_>, port: u8, frame: &Frame<'_>, raw: &[u8]) {
         let mut first = [&frame.bytes()[..12], &[8, 0, 0x45], &[0; 45]].concat();
         first[26..30].copy_from_slice(&addresses(port).0.octets());
         let first = Frame::complete(&first).expect("it has a header");
         let start = decide(&self.tables, &self.fdb, &first, Ingress::Port(PortId(port.into())), self.now);
-        if let Some(run) = Run::start(&first, &start).filter(|run| run.includes(frame)) {
+        let Some(run) = Run::start(&first, &start) else { return };
+
+        assert!(!run.matches(raw) || run.includes(frame));
+        if run.includes(frame) {
             assert_eq!(
                 (decision.verdict, decision.learn, decision.charge),
                 (Verdict::Port(run.to), None, None)
@@ -219,16 +222,16 @@ impl ForwardWorld {
     }
 }
 
-fn own(port: u8) -> MacAddr {
+pub(super) fn own(port: u8) -> MacAddr {
     mac(2 + port / 2)
 }
 
-fn addresses(port: u8) -> (Ipv4Addr, Ipv6Addr) {
+pub(super) fn addresses(port: u8) -> (Ipv4Addr, Ipv6Addr) {
     let last = 2 + port / 2;
     (Ipv4Addr::new(172, 17, 0, last), Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, last.into()))
 }
 
-fn tables(up: [bool; PORTS as usize]) -> Tables {
+pub(super) fn tables(up: [bool; PORTS as usize]) -> Tables {
     let mut tables = Tables::default();
     for port in [0, 1] {
         let security = if port == 0 { PortSecurity::default() } else { PortSecurity::Strict };

@@ -1,6 +1,7 @@
 //! Fuzz functions. Each takes arbitrary bytes and panics if a property does not hold. libFuzzer drives them (see `tests/fuzz`),
 //! and the `fuzz_regression` suite runs them on the committed corpus and on a limited number of mutations.
 
+mod burst;
 mod cluster_port;
 mod decoding;
 mod dhcp;
@@ -19,6 +20,7 @@ mod template;
 mod tunnel;
 mod vhost_user;
 
+pub use burst::burst;
 pub use cluster_port::cluster_port;
 pub use decoding::{api_decoding, stream_decoding};
 pub use dhcp::dhcp;

@@ -100,7 +100,7 @@ const OPTIONS_MAX: usize = 32;
 #[inline]
 pub(super) fn check(entry: &EntryPoint<'_>, frame: &Ethernet<'_>) -> Result<Source, Refusal> {
     let is_ordinary = match entry.side {
-        Side::Port(_, port) => port.mac == frame.source() && is_from_port(port, frame),
+        Side::Port(_, port) => is_from_port(port, frame),
         Side::Tunnel(vtep) => is_from_remote(entry.network, vtep, frame),
     };
     if is_ordinary { Ok(Source::Registered) } else { check_claims(None, entry, frame) }
@@ -120,10 +120,14 @@ pub(super) fn check_on_lan(
     }
 }
 
-/// Returns whether a frame from a local port can skip the full check. This applies to IPv4 packets from the port's own address,
-/// and to TCP or UDP packets from its own IPv6 address, unless they are addressed to a DHCP client.
-#[inline]
-fn is_from_port(port: &Port, frame: &Ethernet<'_>) -> bool {
+/// Returns whether a frame from a local port can skip the full check. This applies to IPv4 packets from the port's own MAC and IP
+/// address, and to TCP or UDP packets from its own MAC and IPv6 address, unless they are addressed to a DHCP client.
+#[inline(always)]
+pub(super) fn is_from_port(port: &Port, frame: &Ethernet<'_>) -> bool {
+    if port.mac != frame.source() {
+        return false;
+    }
+
     match frame.ethertype() {
         ETHERTYPE_IPV4 => port.ipv4.is_some_and(|own| plain_ipv4_source(frame) == Some(own)),
         ETHERTYPE_IPV6 => {

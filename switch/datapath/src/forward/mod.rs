@@ -63,6 +63,7 @@ use crate::gateway::clients::relayed_address;
 use crate::tables::Tables;
 use storm::StormControl;
 
+pub mod burst;
 pub mod coalesce;
 mod decide;
 pub mod fdb;

@@ -1,6 +1,7 @@
 //! The worker's own copy of a guest's frames. Unlike shared memory, it cannot change after port security has checked it.
 
 use vswitch_datapath::budget::Cost;
+use vswitch_datapath::forward::burst;
 use vswitch_datapath::frame::BUFFER_BYTES;
 use vswitch_proto::wire::vnet_hdr::HEADER_BYTES;
 
@@ -42,7 +43,7 @@ impl Default for Burst {
 }
 
 impl Burst {
-    pub(crate) const FRAMES_MAX: usize = 64;
+    pub(crate) const FRAMES_MAX: usize = burst::FRAMES_MAX;
 
     #[inline]
     pub fn clear(&mut self) {

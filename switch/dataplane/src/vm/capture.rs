@@ -69,14 +69,19 @@ impl Captures {
 
     /// Copies a frame, which starts with its virtio-net header, to each capture.
     #[cold]
-    pub(super) fn record(&self, is_from_guest: bool, pieces: &[IoSlice<'_>]) {
-        let Some((header, start)) = pieces[0].split_at_checked(HEADER_BYTES) else { return };
+    pub(super) fn record(
+        &self,
+        is_from_guest: bool,
+        header: &[u8; HEADER_BYTES],
+        start: &[u8],
+        rest: &[IoSlice<'_>],
+    ) {
         let at_ns = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos() as u64;
         let at = at_ns.to_ne_bytes();
         let direction = [u8::from(is_from_guest)];
         let first = [&at[..], &direction, &header[..VNET_BYTES], start].map(IoSlice::new);
         let mut record = [IoSlice::new(&[]); PIECES_MAX];
-        record.iter_mut().zip(first.iter().chain(&pieces[1..])).for_each(|(to, piece)| *to = *piece);
+        record.iter_mut().zip(first.iter().chain(rest)).for_each(|(to, piece)| *to = *piece);
         for queue in self.0.all.load().iter() {
             if sendmsg::<()>(queue.sender.as_raw_fd(), &record, &[], MsgFlags::MSG_NOSIGNAL, None).is_err() {
                 queue.losses.fetch_add(1, Relaxed);

@@ -9,13 +9,49 @@ use vswitch_proto::wire::vnet_hdr::{F_NEEDS_CSUM, HEADER_BYTES};
 use vswitch_sys::vhost::{Notifier, RingError, Virtqueue};
 
 use super::close_reason::CloseReason;
-use super::{Burst, SendError};
+use super::{Burst, Frames, SendError};
 
 /// Length of the header's fields that describe offloads. The remaining field counts receive buffers.
 const OFFLOAD_BYTES: usize = 10;
 
 /// A burst ends once its frames have had this many descriptors. Each of them can cause a page fault.
 const BURST_DESCRIPTORS_MAX: usize = 256;
+
+/// How a guest's virtio-net header becomes the header of 12 bytes that the switch uses.
+#[derive(Clone, Copy)]
+struct HeaderFormat {
+    /// Number of bytes that are not copied from the guest. The header of a guest without offloads has no meaning.
+    skipped: usize,
+    /// The offset in a slot to which the other bytes are copied, so that the frame follows the switch's header.
+    offset: usize,
+}
+
+impl HeaderFormat {
+    #[inline]
+    fn new(features: Features) -> HeaderFormat {
+        if features.sends_offloads() {
+            HeaderFormat { skipped: 0, offset: HEADER_BYTES - features.header_bytes() }
+        } else {
+            HeaderFormat { skipped: features.header_bytes(), offset: HEADER_BYTES }
+        }
+    }
+
+    /// Completes the header in a slot that a frame was copied to.
+    #[inline(always)]
+    fn normalize(self, slot: &mut [u8]) {
+        if self.offset == HEADER_BYTES {
+            return slot[..HEADER_BYTES].fill(0);
+        }
+
+        if self.offset > 0 {
+            slot.copy_within(self.offset..HEADER_BYTES, 0);
+        }
+
+        // Only a device may claim that a checksum has been verified.
+        slot[0] &= F_NEEDS_CSUM;
+        slot[OFFLOAD_BYTES..HEADER_BYTES].fill(0);
+    }
+}
 
 #[derive(Debug)]
 pub(super) struct Ring {
@@ -50,7 +86,7 @@ impl Ring {
     /// Copies frames from the guest into `burst`, and returns their buffers to the guest.
     #[inline]
     pub(super) fn receive(&mut self, burst: &mut Burst) -> Result<Readiness, CloseReason> {
-        let available = self.queue.refresh().map_err(|error| self.explain(error))?;
+        let available = self.queue.refresh_for(Burst::FRAMES_MAX).map_err(|error| self.explain(error))?;
         if available == 0 {
             return Ok(Readiness::Drained);
         }
@@ -59,12 +95,17 @@ impl Ring {
             self.queue.set_kicks(false);
         }
 
+        let format = HeaderFormat::new(self.features);
+        self.take_batch(format, burst);
+
         let mut descriptors = 0;
         while descriptors < BURST_DESCRIPTORS_MAX
             && let Some(slot) = burst.slot()
-            && let Some(bytes) = self.take(slot, &mut descriptors).map_err(|error| self.explain(error))?
         {
-            burst.push(bytes);
+            let taken = self.queue.take(format.skipped, &mut slot[format.offset..], &mut descriptors);
+            let Some(bytes) = taken.map_err(|error| self.explain(error))? else { break };
+            format.normalize(slot);
+            burst.push(format.offset + bytes);
         }
 
         burst.cost = Cost::descriptors(descriptors);
@@ -72,28 +113,16 @@ impl Ring {
         Ok(Readiness::Ready)
     }
 
-    /// Copies the next frame into `slot` with a header of 12 bytes, and returns the length of both.
-    #[inline(always)]
-    fn take(&mut self, slot: &mut [u8], descriptors: &mut usize) -> Result<Option<usize>, RingError> {
-        let header_bytes = self.features.header_bytes();
-        if !self.features.sends_offloads() {
-            slot[..HEADER_BYTES].fill(0);
-            return Ok(self
-                .queue
-                .take(header_bytes, &mut slot[HEADER_BYTES..], descriptors)?
-                .map(|bytes| HEADER_BYTES + bytes));
-        }
-
-        let missing = HEADER_BYTES - header_bytes;
-        let Some(bytes) = self.queue.take(0, &mut slot[missing..], descriptors)? else { return Ok(None) };
-        if missing > 0 {
-            slot.copy_within(missing..HEADER_BYTES, 0);
-        }
-
-        // Only a device may claim that a checksum has been verified.
-        slot[0] &= F_NEEDS_CSUM;
-        slot[OFFLOAD_BYTES..HEADER_BYTES].fill(0);
-        Ok(Some(missing + bytes))
+    /// Adds frames to `burst` as long as each has a single buffer.
+    #[inline(never)]
+    fn take_batch(&mut self, format: HeaderFormat, burst: &mut Burst) {
+        self.queue.take_batch(Burst::FRAMES_MAX, format.skipped, |frame| {
+            let Some(slot) = burst.slot() else { return false };
+            let bytes = frame.copy_to(&mut slot[format.offset..]);
+            format.normalize(slot);
+            burst.push(format.offset + bytes);
+            true
+        });
     }
 
     /// Enables kicks, and then checks for frames that the guest sent while kicks were disabled.
@@ -103,6 +132,20 @@ impl Ring {
         let available = self.queue.refresh().map_err(|error| self.explain(error))?;
         self.queue.check_memory()?;
         Ok(Readiness::Drained.or_ready_if(available > 0))
+    }
+
+    /// Copies frames into the guest's receive buffers until one needs [`Ring::send`], and returns their number.
+    #[inline(never)]
+    pub(super) fn send_batch<'f>(&mut self, frames: impl Frames<'f>) -> Result<usize, CloseReason> {
+        let features = self.features;
+        if features.header_bytes() != HEADER_BYTES {
+            return Ok(0);
+        }
+
+        self.queue.check_memory()?;
+        let count = frames.len();
+        let accepted = frames.map_while(|(header, frame)| Some((features.header_for(header)?, frame)));
+        self.queue.put_batch(count, accepted).map_err(|error| self.explain(error).into())
     }
 
     /// Copies a frame, which consists of `start` and `rest`, into the guest's receive buffers.

@@ -5,9 +5,10 @@ use std::net::IpAddr;
 use std::sync::atomic::Ordering;
 
 use vswitch_datapath::budget::Cost;
+use vswitch_datapath::forward::burst::{Sorter, Unsorted};
 use vswitch_datapath::forward::flood::Partition;
 use vswitch_datapath::forward::{
-    ClientRewrite, Decision, DropReason, EntryPoint, Forwarder, Ingress, Run, Verdict, flood, neighbor,
+    ClientRewrite, Decision, DropReason, EntryPoint, Forwarder, Ingress, Verdict, flood, neighbor,
 };
 use vswitch_datapath::frame::Frame;
 use vswitch_datapath::gateway;
@@ -93,32 +94,30 @@ impl<'a> Delivery<'a> {
         cost
     }
 
-    /// Forwards the first of `frames`, and any that follow it in the same [`Run`]. Removes them from `frames` and returns their
-    /// processing cost.
-    pub(super) fn forward_run(&mut self, port: PortId, cell: &PortCell, frames: &mut &[&[u8]]) -> Cost {
-        let all = *frames;
-        let Some((&first, later)) = all.split_first() else { return Cost::default() };
-        *frames = later;
-
-        let raw = RawFrame::Scratch(first);
+    /// Forwards a burst from a port with the help of a [`Sorter`], and returns its processing cost.
+    pub(super) fn forward_sorted(&mut self, port: PortId, cell: &PortCell, mut frames: &[&[u8]]) -> Cost {
+        let tx = self.tx;
         let ingress = Ingress::Port(port);
-        let Ok(frame) = Frame::parse(first) else { return self.forward_raw(port, cell, raw) };
+        let mut sorter = Sorter::default();
+        let mut cost = Cost::default();
 
-        let decision = self.decide(&frame, ingress);
-        let cost = match Run::start(&frame, &decision) {
-            Some(run) => {
-                let includes = |frame: Frame<'_>| {
-                    run.includes(&frame) && !self.gateway.is_hairpinned_reply(&decision, &frame)
-                };
-                let count = later.iter().take_while(|raw| Frame::parse(raw).is_ok_and(includes)).count();
-                *frames = &later[count..];
-                self.tx.output.emit_all(run.to, &all[..=count])
+        while !frames.is_empty() {
+            let decide = |frame: &Frame<'_>| self.forwarder.forward(tx.tables, frame, ingress, tx.now);
+            let (count, unsorted) = sorter.sort(frames, decide, self.gateway.hairpin_filter());
+            sorter.for_each_receiver(&frames[..count], |to, frames| cost += tx.output.emit_all(to, frames));
+
+            let Some(unsorted) = unsorted else { break };
+            let raw = RawFrame::Scratch(frames[count]);
+            frames = &frames[count + 1..];
+            match unsorted {
+                Unsorted::Decided(frame, mut decision) => {
+                    self.divert_hairpinned_reply(&mut decision, &frame);
+                    let inbound = Inbound { frame: &frame, ingress, cell: Some(cell), form: Form::Raw(raw) };
+                    cost += self.execute(&decision, &inbound);
+                }
+                Unsorted::Invalid(error) => self.refuse(port, cell, error.into(), raw),
             }
-            None => self.execute(
-                &decision,
-                &Inbound { frame: &frame, ingress, cell: Some(cell), form: Form::Raw(raw) },
-            ),
-        };
+        }
 
         cell.add(PortCounter::RxOutputs, cost.outputs);
         cost
@@ -138,11 +137,19 @@ impl<'a> Delivery<'a> {
 
     pub(super) fn decide(&mut self, frame: &Frame<'_>, ingress: Ingress) -> Decision<'a> {
         let mut decision = self.forwarder.forward(self.tx.tables, frame, ingress, self.tx.now);
-        if matches!(decision.verdict, Verdict::Port(_)) && self.gateway.is_hairpinned_reply(&decision, frame)
+        self.divert_hairpinned_reply(&mut decision, frame);
+        decision
+    }
+
+    /// Sends a frame between two containers to the NAT gateway instead, if it is a reply in a hairpin connection.
+    #[inline]
+    fn divert_hairpinned_reply(&self, decision: &mut Decision<'_>, frame: &Frame<'_>) {
+        if let Verdict::Port(_) = decision.verdict
+            && let Some(is_hairpinned_reply) = self.gateway.hairpin_filter()
+            && decision.entry.is_some_and(|entry| is_hairpinned_reply(&entry, frame))
         {
             decision.verdict = Verdict::Nat;
         }
-        decision
     }
 
     /// Executes the forwarding decision for a frame and returns its processing cost.

@@ -29,6 +29,7 @@ use crate::counters::{Counters, PortCell, WorkerCells};
 use crate::drop_samples::{DropPlace, FramePrefix};
 use crate::probe_log::ReceivedProbe;
 use crate::underlay::Underlay;
+use crate::vm::Frames;
 
 /// Maximum number of I/O slices in a frame written with complete checksums: one for the virtio-net header, plus the slices of an
 /// encapsulated frame.
@@ -167,18 +168,15 @@ impl Output {
     /// Writes unmodified frames to a port. A virtual machine's ring is locked only once for all of them.
     #[inline]
     pub(super) fn emit_all(&self, to: PortId, frames: &[&[u8]]) -> Cost {
-        let (sent, cost) = self.emit_to_guest(to, frames.iter().map(|raw| [IoSlice::new(raw)]));
+        let parts = frames.iter().map(|raw| raw.split_first_chunk().expect("a valid frame has a header"));
+        let (sent, cost) = self.emit_to_guest(to, parts);
         frames[sent..].iter().fold(cost, |cost, raw| cost + self.emit_raw(to, RawFrame::Scratch(raw)))
     }
 
     /// Writes frames to a virtual machine's port while they need no special treatment, and locks its ring only once. Returns the
     /// number of written frames and their cost. The caller must [emit](Output::emit) the others.
     #[inline]
-    pub(super) fn emit_to_guest<'f, const PIECES: usize>(
-        &self,
-        to: PortId,
-        frames: impl Iterator<Item = [IoSlice<'f>; PIECES]> + Clone,
-    ) -> (usize, Cost) {
+    pub(super) fn emit_to_guest<'f>(&self, to: PortId, frames: impl Frames<'f>) -> (usize, Cost) {
         let mut sent = 0;
         let mut cost = Cost::default();
         let mut bytes = 0;
@@ -189,9 +187,9 @@ impl Output {
             && !link.needs_packets()
         {
             sent = vm.send_all(frames.clone());
-            for raw_bytes in frames.take(sent).map(|pieces| pieces.iter().map(|piece| piece.len()).sum()) {
-                cost += Cost::written(raw_bytes);
-                bytes += frame_bytes(raw_bytes);
+            for (header, frame) in frames.take(sent) {
+                cost += Cost::written(header.len() + frame.len());
+                bytes += frame.len() as u64;
             }
             self.count_delivered(to, link, sent as u64, bytes);
         }

@@ -112,8 +112,7 @@ impl PortInput<'_> {
         }
     }
 
-    /// Forwards a burst from a port that has no rate limit or impairment. Consecutive frames with the same decision are written
-    /// together.
+    /// Forwards a burst from a port that has no rate limit or impairment. The frames for each receiver are written together.
     fn forward_unrestricted(&mut self, burst: &Burst) -> Cost {
         let mut frames: [&[u8]; Burst::FRAMES_MAX] = [&[]; Burst::FRAMES_MAX];
         let mut cost = Cost::default();
@@ -124,12 +123,9 @@ impl PortInput<'_> {
             cost += Cost::READ;
         }
 
-        let mut rest = &frames[..burst.frames().len()];
-        self.delivery.tx.output.cells().received(self.cell, rest.len() as u64, bytes);
-        while !rest.is_empty() {
-            cost += self.delivery.forward_run(self.port, self.cell, &mut rest);
-        }
-        cost
+        let frames = &frames[..burst.frames().len()];
+        self.delivery.tx.output.cells().received(self.cell, frames.len() as u64, bytes);
+        cost + self.delivery.forward_sorted(self.port, self.cell, frames)
     }
 
     /// Segments a frame, so that its packets fit the MTU. `fitted` is the result of [`split_to_fit`].

@@ -251,10 +251,12 @@ impl TunnelInput<'_> {
 
         let output = self.delivery.tx.output;
         let buffer = self.batch.buffer();
-        let pieces =
-            frames.iter().map(|(header, range)| [IoSlice::new(header), IoSlice::new(&buffer[range.clone()])]);
-        let (sent, cost) = output.emit_to_guest(*to, pieces.clone());
-        self.cost += pieces.skip(sent).fold(cost, |cost, pieces| cost + output.emit(*to, &pieces));
+        let parts = frames.iter().map(|(header, range)| (header, &buffer[range.clone()]));
+        let (sent, cost) = output.emit_to_guest(*to, parts.clone());
+        self.cost += cost;
+        for (header, frame) in parts.skip(sent) {
+            self.cost += output.emit(*to, &[IoSlice::new(header), IoSlice::new(frame)]);
+        }
         frames.clear();
     }
 
