@@ -12,7 +12,7 @@ use nix::sys::eventfd::EventFd;
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 
-use crate::wait::DEADLINE;
+use crate::wait::{DEADLINE, wait_until};
 
 // Feature bits.
 pub const CHECKSUMS: u64 = 3;
@@ -38,7 +38,7 @@ pub const RING_SIZE: u16 = 64;
 pub const BUFFERS: u64 = 0x10000;
 const SECOND_REGION: u64 = BUFFERS + 16;
 const RX_BUFFER_BYTES: u64 = 2048;
-const TX_BUFFERS: u64 = 0x40000;
+pub const TX_BUFFERS: u64 = 0x40000;
 const TX_BUFFER_BYTES: u64 = 0x3000;
 
 /// The address in the front end's process that corresponds to guest address 0.
@@ -153,7 +153,7 @@ impl FrontEnd {
     pub fn offer(&mut self, ring: usize, head: u16, step: u16) {
         let (at, before) = (table(ring), self.offered[ring]);
         self.write(at + AVAILABLE + 4 + 2 * u64::from(before % RING_SIZE), &head.to_le_bytes());
-        self.offered[ring] += step;
+        self.offered[ring] = before.wrapping_add(step);
         self.write(at + AVAILABLE + 2, &self.offered[ring].to_le_bytes());
         let wants_kick = match self.features & EVENT_INDEX {
             0 => self.read_u16(at + USED) == 0,
@@ -190,6 +190,16 @@ impl FrontEnd {
             if is_indirect { (indirect, 32, INDIRECT, 0) } else { (at, header_bytes + bytes, 0, 0) };
         self.describe(table(TX), index, descriptor);
         self.offer(TX, index, 1);
+    }
+
+    /// Makes all transmit descriptors available at once, in order, and waits until the device has used them.
+    pub fn send_whole_ring(&mut self) {
+        let heads: Vec<u8> = (0..RING_SIZE).flat_map(u16::to_le_bytes).collect();
+        self.write(table(TX) + AVAILABLE + 4, &heads);
+        self.offer(TX, 0, RING_SIZE);
+
+        let used = || self.read_u16(table(TX) + USED + 2);
+        wait_until("the device has read the ring", used, |used| *used == self.offered[TX]);
     }
 
     /// Returns the offload fields and the bytes of the next frame. If there is none yet, it waits for an interrupt.

@@ -3,8 +3,10 @@
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read, Write};
 use std::os::fd::{AsFd, AsRawFd};
+use std::os::unix::fs::FileExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -68,7 +70,9 @@ impl Switch {
             network.ports.push(PortId(port));
             network.endpoints.insert(mac(port), PortId(port));
             network.neighbors.insert([10, 0, 0, port as u8].into(), mac(port));
-            let entry = Port { role: Role::Endpoint, vni, mac: mac(port), mtu: 1500, ipv4: None, ipv6: None };
+            // Only ports with an address of their own take the shortest path through port security.
+            let ipv4 = (port > 50).then_some([10, 0, 0, port as u8].into());
+            let entry = Port { role: Role::Endpoint, vni, mac: mac(port), mtu: 1500, ipv4, ipv6: None };
             tables.ports.insert(PortId(port), entry);
         }
         tables.networks.insert(vni, network.into());
@@ -214,6 +218,105 @@ fn each_kind_of_guest_receives_what_it_can_handle_and_idle_guests_cost_nothing()
         };
         wait_until("all threads sleep", rest, |(before, after)| before.len() >= 7 && before == after);
     }
+}
+
+/// Returns the address of the frame in a transmit buffer. Its virtio-net header comes first.
+fn frame_address(index: u16) -> u64 {
+    TX_BUFFERS + 0x800 * u64::from(index) + 12
+}
+
+/// Puts a frame into a transmit buffer of its own, without sending it.
+fn prepare(guest: &FrontEnd, index: u16, frame: &[u8]) {
+    guest.write(frame_address(index), frame);
+    guest.describe(table(TX), index, (frame_address(index) - 12, 12 + frame.len() as u32, 0, 0));
+}
+
+#[test]
+fn each_guest_gets_its_frames_of_a_mixed_burst_in_order() {
+    let switch = Switch::new(None);
+    let mut sender = switch.guest(51, LINUX);
+    let mut receivers = [(52, LINUX), (53, VERSION_1), (54, 0)].map(|(port, bits)| switch.guest(port, bits));
+
+    let mut random = StdRng::seed_from_u64(1);
+    let mut forged = 0;
+    for _ in 0..20 {
+        let mut expected = [Vec::new(), Vec::new(), Vec::new()];
+        for index in 0..RING_SIZE {
+            let to = random.random_range(0..3);
+            let bytes = *[0, 6, 10, 11, 300].choose(&mut random).unwrap();
+            let mut frame = segment(51, 52 + to as u32, index.into(), bytes);
+            match random.random_range(0..20) {
+                0 => {
+                    frame[..6].fill(0xff);
+                    expected.iter_mut().for_each(|frames| frames.push(frame.clone()));
+                }
+                1 => {
+                    frame[29] = 55;
+                    forged += 1;
+                }
+                _ => expected[to].push(frame.clone()),
+            }
+            prepare(&sender, index, &frame);
+        }
+        sender.send_whole_ring();
+
+        for (receiver, frames) in receivers.iter_mut().zip(expected) {
+            for frame in frames {
+                assert_eq!(receiver.receive(), (PLAIN, frame));
+                receiver.add_receive_buffers(1);
+            }
+        }
+    }
+    switch.wait_for_drops(DropReason::GuardIp, forged);
+}
+
+#[test]
+fn a_guest_that_rewrites_its_ring_during_a_burst_gets_nothing_past_port_security() {
+    let switch = Switch::new(None);
+    let mut sender = switch.guest(51, LINUX);
+    let mut receiver = switch.guest(52, LINUX);
+    let frame = segment(51, 52, 0, 10);
+    (0..RING_SIZE).for_each(|index| prepare(&sender, index, &frame));
+
+    // Each frame switches between the guest's own source address and another guest's, and between two lengths.
+    let memory = sender.memory.try_clone().unwrap();
+    let is_done = AtomicBool::new(false);
+    let rewrite = || {
+        let mut random = StdRng::seed_from_u64(1);
+        while !is_done.load(Relaxed) {
+            let index = random.random_range(0..RING_SIZE);
+            let source = *[51, 53].choose(&mut random).unwrap();
+            memory.write_all_at(&[source], frame_address(index) + 29).unwrap();
+
+            let kibibytes = *[0, 0, 0, 2].choose(&mut random).unwrap();
+            memory.write_all_at(&[4 * kibibytes], table(TX) + 16 * u64::from(index) + 9).unwrap();
+        }
+    };
+
+    let dropped = |reason| switch.dataplane.totals().dropped(reason);
+    let mut delivered = 0;
+    let mut send = || {
+        let mut sent = 0;
+        while delivered < 2000 || dropped(DropReason::GuardIp) < 2000 || dropped(DropReason::Oversized) == 0 {
+            sender.send_whole_ring();
+            sent += u64::from(RING_SIZE);
+
+            let written = || switch.dataplane.port_counters(PortId(52)).unwrap().tx_frames;
+            let refused = || dropped(DropReason::GuardIp) + dropped(DropReason::Oversized);
+            wait_until("all frames are counted", || written() + refused(), |count| *count == sent);
+            for _ in std::mem::replace(&mut delivered, written())..written() {
+                assert_eq!(receiver.receive().1, frame);
+                receiver.add_receive_buffers(1);
+            }
+        }
+    };
+
+    thread::scope(|scope| {
+        scope.spawn(rewrite);
+        let result = scope.spawn(&mut send).join();
+        is_done.store(true, Relaxed);
+        result.unwrap();
+    });
 }
 
 #[test]
