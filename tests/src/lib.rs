@@ -43,6 +43,7 @@
 //! | [`c_library`] | name resolution by glibc and musl |
 //! | [`packet`] | raw Ethernet frames |
 //! | [`front_end`] | a simulated vhost-user guest |
+//! | [`shared_memory`] | a guest's memory, mapped for the benchmarks |
 //! | [`xdp`] | an XDP program for the interfaces of containers |
 //! | [`pattern`] | pseudorandom data that reveals damage to a stream |
 //! | [`attack`] | containers that attack the switch |
@@ -108,6 +109,7 @@ pub mod pinging;
 pub mod podman;
 pub mod process;
 pub mod rootless;
+pub mod shared_memory;
 pub mod simulator;
 pub mod ssh;
 pub mod systemd;
