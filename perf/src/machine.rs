@@ -149,12 +149,11 @@ pub fn describe(look_for: Duration) -> anyhow::Result<Machine> {
     let busy_before_percent = CpuTime::now()?.since(&before).busy_percent();
 
     let cpuinfo = read("/proc/cpuinfo")?;
-    let model = cpuinfo.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
     let release = read("/etc/os-release").unwrap_or_default();
     let pretty = release.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="));
 
     Ok(Machine {
-        cpu: model.map_or("unknown CPU", |(_, name)| name.trim()).to_owned(),
+        cpu: cpu_name(&cpuinfo),
         cores: thread::available_parallelism()?.get(),
         memory_mib: kib_field(&read("/proc/meminfo")?, "MemTotal:")? / 1024,
         kernel: kernel_release()?,
@@ -164,6 +163,20 @@ pub fn describe(look_for: Duration) -> anyhow::Result<Machine> {
         congestion_control: read("/proc/sys/net/ipv4/tcp_congestion_control")?.trim().to_owned(),
         apart: Apart::default(),
     })
+}
+
+/// Returns the CPU's name with its family and model, because a hypervisor may give different generations the same name.
+fn cpu_name(cpuinfo: &str) -> String {
+    let field = |name: &str| {
+        let mut fields = cpuinfo.lines().filter_map(|line| line.split_once(':'));
+        fields.find(|(key, _)| key.trim() == name).map(|(_, value)| value.trim())
+    };
+
+    let name = field("model name").unwrap_or("unknown CPU");
+    match field("cpu family").zip(field("model")) {
+        Some((family, model)) => format!("{name} (family {family}, model {model})"),
+        None => name.to_owned(),
+    }
 }
 
 pub fn kernel_release() -> anyhow::Result<String> {

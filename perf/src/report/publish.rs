@@ -6,8 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
+use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 
 use super::table::Table;
 use super::{bar_chart, number, summary};
@@ -108,7 +109,7 @@ const TABLES: [Contents; 5] = [
 ];
 
 /// Names of the tables that other benchmarks store in the run's directory with [`save`].
-const SAVED: [&str; 23] = [
+const SAVED: [&str; 24] = [
     "applications-one-host",
     "applications-published",
     "applications-two-hosts",
@@ -123,6 +124,7 @@ const SAVED: [&str; 23] = [
     "internet",
     "lan",
     "lifecycle-containers",
+    "lifecycle-impair-run",
     "lifecycle-labs",
     "loaded-bridge",
     "loaded-encrypted",
@@ -140,8 +142,9 @@ pub fn save(table: &Table, run: &Path, name: &str) -> anyhow::Result<()> {
     save_markdown(&table.to_markdown(), run, name)
 }
 
-/// Stores Markdown text in the directory of a run, where [`publish`] finds it.
+/// Stores Markdown text and a description of this machine in the directory of a run, where [`publish`] finds them.
 pub fn save_markdown(text: &str, run: &Path, name: &str) -> anyhow::Result<()> {
+    write(&run.join(format!("{name}.machine")), &hardware(&crate::machine::describe(Duration::ZERO)?))?;
     write(&run.join(format!("{name}.md")), text)
 }
 
@@ -181,7 +184,7 @@ pub fn check_steal(run: &Path) -> anyhow::Result<()> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
     Full,
-    /// Some tables. The description of the earlier run stays, because the other tables come from it.
+    /// Some tables. Each of them gets its own description of the run, because the page's description applies to the others.
     Partial,
 }
 
@@ -193,18 +196,16 @@ pub fn publish(run: &Path, document: &Path, readme: Option<&Path>, scope: Scope)
     let mut tables = tables(run, results.as_ref())?;
     ensure!(!tables.is_empty(), "{} has no results: name the directory of a run", run.display());
 
-    let versions = versions(run, results.as_ref())?;
-    let description = match (scope, &results) {
-        (Scope::Full, Some(results)) => machine(&results.machine, versions),
-        (Scope::Full, None) => {
-            bail!("{} has no results.json: run `make bench-full`, or use --partial", run.display())
+    if scope == Scope::Full {
+        let results = results.as_ref().with_context(|| {
+            format!("{} has no results.json: run `make bench-full`, or use --partial", run.display())
+        })?;
+        tables.insert("machine", machine(&results.machine, versions(run, results)?));
+    } else {
+        for (name, table) in &mut tables {
+            *table += &format!("\nFrom a separate run: {}", origin(run, name)?);
         }
-        (Scope::Partial, _) => {
-            let names = Vec::from_iter(tables.keys().copied());
-            machine_after_partial_run(published(&old_text, "machine"), &names, versions)
-        }
-    };
-    tables.insert("machine", description);
+    }
 
     let old_summary = published(&old_text, "summary");
     if scope == Scope::Full {
@@ -266,15 +267,32 @@ fn tables(run: &Path, results: Option<&Results>) -> anyhow::Result<BTreeMap<&'st
 }
 
 /// Returns the versions of all programs that the run measured.
-fn versions(run: &Path, results: Option<&Results>) -> anyhow::Result<BTreeSet<String>> {
-    let mut versions = BTreeSet::from_iter(results.into_iter().flat_map(Results::versions));
+fn versions(run: &Path, results: &Results) -> anyhow::Result<BTreeSet<String>> {
+    let mut versions = BTreeSet::from_iter(results.versions());
     for name in SAVED {
-        let file = run.join(name).with_extension("versions");
-        if file.exists() {
-            versions.extend(read(&file)?.lines().map(str::to_owned));
-        }
+        versions.extend(saved_versions(run, name)?);
     }
     Ok(versions)
+}
+
+/// Returns the versions that were stored with a table, if any.
+fn saved_versions(run: &Path, name: &str) -> anyhow::Result<BTreeSet<String>> {
+    let file = run.join(name).with_extension("versions");
+    let text = if file.exists() { read(&file)? } else { String::new() };
+    Ok(text.lines().map(str::to_owned).collect())
+}
+
+/// Formats a line that describes the machine and the programs with which one table was measured.
+fn origin(run: &Path, name: &str) -> anyhow::Result<String> {
+    if SAVED.contains(&name) {
+        let mut facts = vec![read(&run.join(name).with_extension("machine"))?];
+        facts.extend(saved_versions(run, name)?);
+        return Ok(facts.join("; ") + ".\n");
+    }
+
+    let file = if name.starts_with("cluster") { "cluster.json" } else { "results.json" };
+    let results = Results::read(&run.join(file))?;
+    Ok(machine(&results.machine, results.versions().collect()))
 }
 
 /// Replaces tables in a file, and returns its new text.
@@ -312,9 +330,7 @@ fn replaced(text: &str, name: &str, table: &str) -> Option<String> {
 
 /// Formats a line that describes the machine and the software versions.
 fn machine(machine: &Machine, versions: BTreeSet<String>) -> String {
-    // Drop the build suffix of the kernel version, such as -generic.
-    let kernel = machine.kernel.split('-').next().unwrap_or_default().to_owned();
-    let mut facts = vec![Machine { kernel, ..machine.clone() }.to_string()];
+    let mut facts = vec![hardware(machine)];
     facts.push(format!("TCP with {}", machine.congestion_control));
     facts.extend(versions);
     if machine.stolen_percent >= 0.5 {
@@ -323,14 +339,11 @@ fn machine(machine: &Machine, versions: BTreeSet<String>) -> String {
     facts.join("; ") + ".\n"
 }
 
-/// Appends to the published description of the machine which tables come from a later run.
-fn machine_after_partial_run(published: &str, names: &[&str], versions: BTreeSet<String>) -> String {
-    let mut note = format!("These tables come from a later run: {}.", names.join(", "));
-    if !versions.is_empty() {
-        note += &format!(" It measured {}.", Vec::from_iter(versions).join("; "));
-    }
-
-    if published.ends_with(&note) { format!("{published}\n") } else { format!("{published}\n\n{note}\n") }
+/// Describes the machine's hardware and operating system.
+fn hardware(machine: &Machine) -> String {
+    // Drop the build suffix of the kernel version, such as -generic.
+    let kernel = machine.kernel.split('-').next().unwrap_or_default().to_owned();
+    Machine { kernel, ..machine.clone() }.to_string()
 }
 
 /// Builds a table of medians and spreads, omitting metrics and peers without results. For a metric measured at several sizes, it
@@ -405,8 +418,10 @@ mod tests {
 
         publish(&run, &page, None, Scope::Partial).unwrap();
         let text = fs::read_to_string(&page).unwrap();
-        let note = "old machine\n\nThese tables come from a later run: lan. It measured vswitchd 9.\n";
-        for part in [note, lan, old_row, "| macvlan | 0.60 | needs root |", "old one-host", "old uplink"] {
+        let here = hardware(&crate::machine::describe(Duration::ZERO).unwrap());
+        let noted = format!("{lan}\nFrom a separate run: {here}; vswitchd 9.\n\n{END}");
+        assert_eq!(published(&text, "machine"), "old machine");
+        for part in [&noted, old_row, "| macvlan | 0.60 | needs root |", "old one-host", "old uplink"] {
             assert!(text.contains(part), "{part} is not in\n{text}");
         }
 
