@@ -39,7 +39,7 @@ pub mod programs;
 mod row;
 mod selection;
 mod testbed;
-mod traffic;
+pub mod traffic;
 
 /// In each round, a row is measured for this long, and then until it has [`PAIRS`] pairs or [`ROUND_MAX`] has passed.
 const ROUND_MIN: Duration = Duration::from_millis(250);

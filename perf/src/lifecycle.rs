@@ -1,4 +1,5 @@
-//! Measures how long containers and labs take to start and to end, and what one more endpoint costs.
+//! Measures how long containers and labs take to start and to end, what `impair run` adds to a program, and what one more endpoint
+//! costs.
 //!
 //! The cases take turns in each round, and each ratio compares two samples of the same round. `compare-builds` takes the same
 //! samples of two builds.
@@ -24,6 +25,7 @@ use endpoints::Endpoints;
 pub mod commands;
 mod docker;
 pub mod endpoints;
+mod impair_run;
 pub mod machine;
 mod settle;
 
@@ -38,7 +40,7 @@ const TEARDOWN_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct Lifecycle {
-    /// Measurements to take [default: run,containers,lab]
+    /// Measurements to take [default: run,containers,lab,impair-run]
     #[arg(long, value_delimiter = ',')]
     only: Vec<Task>,
     /// Number of rounds
@@ -68,7 +70,7 @@ impl Lifecycle {
     }
 }
 
-/// A sequence of commands that yields one or more [`Figure`]s.
+/// A sequence of commands that yields one or more results.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Task {
     /// `run --rm true`
@@ -77,6 +79,8 @@ pub enum Task {
     Containers,
     /// `lab up` of 12 nodes and 32 links, a restart of the daemon, and `lab down`
     Lab,
+    /// The time that `impair run` adds to `true`, for an ordinary user without a daemon
+    ImpairRun,
     /// The CPU time for one more endpoint, on its own node and on a peer
     Endpoints,
 }
@@ -95,13 +99,13 @@ pub enum Figure {
 }
 
 impl Task {
-    /// Takes a sample. The endpoints need a cluster, so a runner has no figures for them.
+    /// Takes a sample. A runner has no figures for `impair run`, which uses no daemon, or for the endpoints, which need a cluster.
     pub fn take(self, runner: &mut Runner) -> anyhow::Result<Vec<(Figure, f64)>> {
         match self {
             Task::Run => runner.run_true(),
             Task::Containers => runner.start_and_remove(),
             Task::Lab => runner.lab(),
-            Task::Endpoints => Ok(Vec::new()),
+            Task::ImpairRun | Task::Endpoints => Ok(Vec::new()),
         }
     }
 }
@@ -188,7 +192,7 @@ pub fn run(args: &Lifecycle) -> anyhow::Result<()> {
 
     let mut samples = Samples::default();
     let mut versions = Vec::new();
-    if tasks != [Task::Endpoints] {
+    if tasks.iter().any(|task| matches!(task, Task::Run | Task::Containers | Task::Lab)) {
         versions = measure_commands(&tasks, args.rounds, &programs, &mut samples)?;
     }
     if tasks.contains(&Task::Endpoints) {
@@ -219,6 +223,11 @@ pub fn run(args: &Lifecycle) -> anyhow::Result<()> {
         let table =
             runners_table("Endpoints", &[Figure::Endpoint, Figure::PeerEndpoint], &samples, endpoints);
         println!("{}", table.to_markdown());
+    }
+
+    // This comes last, so that the other tables are stored even if the programs lack the command.
+    if tasks.contains(&Task::ImpairRun) {
+        impair_run::run(&programs, args.rounds, &args.out)?;
     }
     Ok(())
 }

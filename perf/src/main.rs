@@ -23,6 +23,7 @@
 //! | [`peers`] | The switches, each set up in its own namespaces |
 //! | [`measure`] | The measurements taken on each switch |
 //! | [`probe`] | Traffic generators and the bare forwarder, run inside the namespaces |
+//! | [`guests`] | Light vhost-user guests |
 //! | [`lab`] | Namespaces and processes that cannot outlive the benchmark |
 //! | [`machine`] | CPU, memory and interface statistics from `/proc` |
 //! | [`metric`], [`results`], [`record`], [`stats`] | Metrics, samples and their summary |
@@ -47,6 +48,7 @@ mod compare;
 mod encryption;
 mod fairness;
 mod goals;
+mod guests;
 mod impairments;
 mod internet;
 mod lab;
@@ -107,7 +109,7 @@ enum Command {
         /// Publish even if the hypervisor stole more than 5% of the CPU time
         #[arg(long)]
         force: bool,
-        /// The run has only some of the tables; keep the description of the run that the others come from
+        /// The run has only some of the tables; describe it below each of them, and keep the page's description of the full run
         #[arg(long)]
         partial: bool,
     },

@@ -14,6 +14,7 @@ use clap::ValueEnum;
 use nix::unistd::geteuid;
 
 use crate::cluster::{self, Cluster};
+use crate::lab::inside::Session;
 use crate::measure::alone::Alone;
 use crate::measure::{Measurement, Passage};
 use crate::peers::{Peer, PeerKind, Setting, Unavailable, Wire};
@@ -181,7 +182,7 @@ pub fn setting(bin_dir: Option<&Path>) -> anyhow::Result<Setting> {
     // The daemon runs in another directory, so the path must be absolute.
     let dir = bin_dir.map(Path::to_owned).map_or_else(own, Ok::<PathBuf, anyhow::Error>)?;
     let bin_dir = std::path::absolute(&dir).with_context(|| format!("cannot use {}", dir.display()))?;
-    Ok(Setting { bin_dir, is_rootless: false, has_ipv6: false, wire: Wire::PassesGso })
+    Ok(Setting { bin_dir, is_rootless: false, has_ipv6: false, wire: Wire::PassesGso, session: Session::Own })
 }
 
 /// Returns the peers to measure: the selected peers, and the vswitch variants to compare them with.

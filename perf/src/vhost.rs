@@ -4,6 +4,8 @@
 //! does the work of both. testpmd sends each frame that it receives back into the port that the frame first came from, so a fixed set of frames circulates as fast as the two can move
 //! them. After each sample, the frames are taken out and compared with those that were put in, including the order of each flow.
 //!
+//! In one row, four [light guests](crate::guests) take the place of testpmd, and each of them sends to the three others.
+//!
 //! The switches take turns, and each ratio compares two samples of the same round. A switch that polls even when it is idle
 //! is suspended outside of its turn.
 
@@ -24,7 +26,7 @@ use crate::goals::MissedGoals;
 use crate::metric::Better;
 use crate::record::Record;
 use crate::report::table::Table;
-use crate::report::{number, publish};
+use crate::report::{self, number, publish};
 use crate::results::Suite;
 use crate::run;
 use crate::stats::{PUBLISHED_ROUNDS, Summary};
@@ -36,6 +38,9 @@ mod testpmd;
 
 /// Number of frames that circulate in each direction. All of them fit into one ring, so a switch has no reason to drop any.
 const FRAMES: u16 = 500;
+
+/// The UDP destination port of all frames, and the source port of the first flow.
+pub const FIRST_PORT: u16 = 10_000;
 
 /// A set of switches that are measured together.
 pub struct Comparison {
@@ -53,8 +58,9 @@ pub const ONE_HOST: Comparison = Comparison {
     // The speed of a virtual CPU often changes between two turns, so the ratios of the rounds vary more than in other benchmarks.
     rounds: 3 * PUBLISHED_ROUNDS,
     ratios: &[
-        (Switch::Vswitch, Switch::Ovs, [0.95, 0.9, 0.0]),
+        (Switch::Vswitch, Switch::Ovs, [1.5, 0.9, 0.0]),
         (Switch::Vswitch, Switch::Dpdk, [0.5, 0.6, 0.0]),
+        (Switch::FourGuests, Switch::OvsFourGuests, [2.0, 0.0, 0.0]),
     ],
 };
 
@@ -64,7 +70,7 @@ pub const TWO_HOSTS: Comparison = Comparison {
     rounds: PUBLISHED_ROUNDS,
     ratios: &[
         (Switch::Vxlan, Switch::OvsVxlan, [1.0, 1.0, 0.7]),
-        (Switch::VxlanTap, Switch::OvsVxlan, [1.0, 1.0, 0.7]),
+        (Switch::VxlanContainers, Switch::OvsVxlan, [0.0; 3]),
         (Switch::VxlanRootless, Switch::OvsVxlan, [1.0, 1.0, 0.7]),
         (Switch::Encrypted, Switch::OvsVxlan, [0.0; 3]),
         (Switch::EncryptedRootless, Switch::OvsVxlan, [0.0; 3]),
@@ -158,10 +164,7 @@ impl Case {
     }
 
     /// Builds the UDP frames that one of the two guests sends to the other.
-    pub fn frames(self, from: usize) -> Vec<Vec<u8>> {
-        let (gateway, source) = GUESTS[from];
-        let (container, destination) = GUESTS[1 - from];
-        let ends = Envelope { gateway, container, source: source.into(), destination: destination.into() };
+    fn frames(self, from: usize) -> Vec<Vec<u8>> {
         let frame = |n: u16| {
             let flow = match self {
                 Case::SmallFlows | Case::LargeFlows | Case::Mix => n,
@@ -170,20 +173,27 @@ impl Case {
             };
 
             let mixed = [64, 594, 64, 64, 594, 64, 1500, 64, 594, 64, 64, 594][usize::from(n) % 12];
-            let mut raw = vec![n as u8; vnet_hdr::HEADER_BYTES + [64, 1500, mixed][self.sizes()]];
-            let transport_bytes = raw.len() - ends.transport_at();
-            ends.write(&mut raw, PROTOCOL_UDP, HOPS, transport_bytes);
-
-            let (header, payload) = raw[ends.transport_at()..].split_at_mut(UDP_HEADER_BYTES);
-            header.copy_from_slice(
-                &Ports { source: 10_000 + flow, destination: 10_000 }.header(&ends, payload),
-            );
-            raw.split_off(vnet_hdr::HEADER_BYTES)
+            udp_frame(from, 1 - from, [64, 1500, mixed][self.sizes()], FIRST_PORT + flow, n as u8)
         };
 
         let count = if self == Case::Latency { u16::from(from == 0) } else { FRAMES };
         (0..count).map(frame).collect()
     }
+}
+
+/// Builds a UDP frame from one of the [`GUESTS`] to another. Each byte of its payload is `filler`.
+pub fn udp_frame(from: usize, to: usize, bytes: usize, source_port: u16, filler: u8) -> Vec<u8> {
+    let (gateway, source) = GUESTS[from];
+    let (container, destination) = GUESTS[to];
+    let ends = Envelope { gateway, container, source: source.into(), destination: destination.into() };
+
+    let mut raw = vec![filler; vnet_hdr::HEADER_BYTES + bytes];
+    let transport_bytes = raw.len() - ends.transport_at();
+    ends.write(&mut raw, PROTOCOL_UDP, HOPS, transport_bytes);
+
+    let (header, payload) = raw[ends.transport_at()..].split_at_mut(UDP_HEADER_BYTES);
+    header.copy_from_slice(&Ports { source: source_port, destination: FIRST_PORT }.header(&ends, payload));
+    raw.split_off(vnet_hdr::HEADER_BYTES)
 }
 
 /// The frames per second of each round.
@@ -215,6 +225,7 @@ pub fn run(comparison: &Comparison, args: &Vhost) -> anyhow::Result<()> {
         &mut record.taking,
     )?;
     record.save()?;
+    report::facts_of_cpus(&record.results.machine).iter().for_each(|fact| eprintln!("{fact}"));
 
     let (ratios, missed) = ratios(comparison, &rates);
     missed.warn();
@@ -240,12 +251,16 @@ fn measure(
     let mut rates = Rates::new();
     for round in 1..=rounds {
         for &case in cases {
-            let frames = [case.frames(0), case.frames(1)];
+            let mut rigs = Vec::from_iter(rigs.iter_mut().filter(|rig| rig.switch.has(case)));
+            if rigs.is_empty() {
+                continue;
+            }
+
             let mut taken = BTreeMap::new();
             let mut take = || {
                 for at in run::order(rigs.len(), round as usize) {
                     let switch = rigs[at].switch;
-                    let rate = rigs[at].circulate(&frames, Duration::from_millis(args.milliseconds));
+                    let rate = rigs[at].sample(case, Duration::from_millis(args.milliseconds));
                     let rate = rate.with_context(|| format!("{}, {}", switch.title(), case.title()))?;
                     ensure!(rate > 0.0, "{}, {}: the frames did not circulate", switch.title(), case.title());
                     taken.insert(switch, rate);
@@ -337,7 +352,7 @@ mod tests {
         assert!(table.to_markdown().ends_with("| 0.8 (0.8-2.0) | - | - | - |\n") && missed.0.len() == 1);
         assert!(table.to_markdown().starts_with("| Frame rate ratio, median of 3 | "));
         assert!(medians(&ONE_HOST, &rates).to_markdown().ends_with("driver | - | - | - | - | 0.500 |\n"));
-        rates.insert((Case::Small, Switch::Vswitch), vec![10e6, 5e6, 6e6]);
+        rates.insert((Case::Small, Switch::Vswitch), vec![20e6, 10e6, 6e6]);
         assert!(ratios(&ONE_HOST, &rates).1.0.is_empty());
     }
 }

@@ -156,7 +156,7 @@ fn two_builds_are_compared_and_leave_nothing_behind() {
     let dir = tempfile::tempdir().unwrap();
     let program = binary("vswitch-perf");
     let mark = format!("builds-{}", std::process::id());
-    let rows = ["tap-tcp", "tap-frames", "tap-requests", "guest-frames"];
+    let rows = ["tap-tcp", "tap-frames", "tap-requests", "guest-frames", "four-guests"];
     let compare_with = |before: &Path| {
         let mut command = Command::new(&program);
         command.arg("compare-builds").arg(before).args(["--rounds", "1", "--only", &rows.join(",")]);
@@ -173,7 +173,7 @@ fn two_builds_are_compared_and_leave_nothing_behind() {
 
     // A single round is never judged, so the result does not depend on the timing.
     let table = String::from_utf8(output.stdout).unwrap();
-    assert!(table.ends_with("0 better, 0 worse, 0 same, 4 unclear\n"), "{table}");
+    assert!(table.ends_with("0 better, 0 worse, 0 same, 5 unclear\n"), "{table}");
     for (line, row) in table.lines().skip(1).zip(rows) {
         let cells: Vec<&str> = line.split_whitespace().collect();
         assert_eq!(cells[0], row);
@@ -220,8 +220,8 @@ fn the_lifecycle_tables_are_measured_and_published() {
 
     let after = fs::read_to_string(&page).unwrap();
     let tables = Vec::from_iter(printed.trim_end().split("\n\n"));
-    assert_eq!(Vec::from_iter(tables.iter().map(|table| table.lines().count())), [8, 5, 4], "{printed}");
-    assert!(tables[..2].iter().all(|table| after.contains(table)), "{after}");
+    assert_eq!(Vec::from_iter(tables.iter().map(|table| table.lines().count())), [8, 5, 4, 3], "{printed}");
+    assert!([0, 1, 3].iter().all(|at| after.contains(tables[*at])), "{after}");
     assert!(!after.contains("one more endpoint among"), "only `scale` publishes this cost: {after}");
     assert!(printed.lines().all(|row| !row.contains(", ms |") || !row.contains(" - ")), "{printed}");
 

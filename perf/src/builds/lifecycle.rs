@@ -113,7 +113,7 @@ pub fn measure(
 
 fn pairs_per_round(task: Task) -> u32 {
     match task {
-        Task::Run => 5,
+        Task::Run | Task::ImpairRun => 5,
         Task::Endpoints => 2,
         Task::Containers | Task::Lab => 1,
     }

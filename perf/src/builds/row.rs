@@ -39,6 +39,8 @@ pub enum Row {
     GatewayRequests,
     /// 64-byte frames of 1,000 flows between two vhost-user guests
     GuestFrames,
+    /// 64-byte frames from each of four vhost-user guests to the three others
+    FourGuests,
     /// Overlay networks that one client creates and removes in a cluster of two nodes
     ClusterWrites,
     /// Starts of a container, from `vswitchctl run` to the container's first output
@@ -49,7 +51,8 @@ pub enum Row {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Topology {
     Peer(PeerKind),
-    Guests,
+    /// One daemon for this number of guests.
+    Guests(usize),
     Cluster,
     Runtime,
 }
@@ -66,7 +69,8 @@ impl Row {
             Row::GatewayUpload | Row::GatewayDownload | Row::GatewayFrames | Row::GatewayRequests => {
                 Topology::Peer(PeerKind::VswitchGateway)
             }
-            Row::GuestFrames => Topology::Guests,
+            Row::GuestFrames => Topology::Guests(2),
+            Row::FourGuests => Topology::Guests(4),
             Row::ClusterWrites => Topology::Cluster,
             Row::ContainerStarts => Topology::Runtime,
         }
@@ -85,7 +89,7 @@ impl Row {
             | Row::EncryptedFrames
             | Row::GatewayFrames => Some(Traffic::Frames),
             Row::TapRequests | Row::OverlayRequests | Row::GatewayRequests => Some(Traffic::Requests),
-            Row::GuestFrames | Row::ClusterWrites | Row::ContainerStarts => None,
+            Row::GuestFrames | Row::FourGuests | Row::ClusterWrites | Row::ContainerStarts => None,
         }
     }
 
@@ -93,7 +97,7 @@ impl Row {
         match self.traffic() {
             Some(Traffic::Upload | Traffic::Download) => "Gbit/s",
             Some(Traffic::Frames) => "Mpps",
-            None if self == Row::GuestFrames => "Mpps",
+            None if matches!(self.topology(), Topology::Guests(_)) => "Mpps",
             Some(Traffic::Requests) | None => "1/s",
         }
     }

@@ -14,6 +14,7 @@ use super::guest;
 use super::row::{Row, Topology};
 use super::traffic::{Sampler, repeating_for};
 use crate::lab::Lab;
+use crate::lab::inside::Session;
 use crate::peers::vswitch::{Control, Daemon, NETWORK};
 use crate::peers::{Peer, Setting, TAP, hosts};
 
@@ -26,7 +27,7 @@ const WRITES_SAMPLE: Duration = Duration::from_millis(12);
 /// The running daemons of a [`Topology`]. Dropping them tears them down.
 pub enum Testbed {
     Peer(Peer),
-    Guests(Nodes),
+    Guests(Nodes, usize),
     Cluster(Nodes),
     Runtime(Nodes),
 }
@@ -49,7 +50,12 @@ impl Testbed {
                 peer.set_host_congestion_control("reno")?;
                 Ok(Testbed::Peer(peer))
             }
-            Topology::Guests => Ok(Testbed::Guests(start_one_node(setting, &TAP)?)),
+            Topology::Guests(count) => {
+                // A worker that waits for a guest yields its CPU. Between two sessions, that reaches the guests of only one of the
+                // two daemons, and the other daemon is a quarter slower.
+                let setting = Setting { session: Session::Shared, ..setting.clone() };
+                Ok(Testbed::Guests(start_one_node(&setting, &TAP)?, count))
+            }
             Topology::Cluster => {
                 let dir = dir_in_memory()?;
                 let lab = Lab::new(4, dir.path())?;
@@ -64,7 +70,7 @@ impl Testbed {
     pub fn sampler(&self, row: Row) -> anyhow::Result<Sampler<'_>> {
         match self {
             Testbed::Peer(peer) => row.traffic().expect("each row of a peer has traffic").sampler(peer),
-            Testbed::Guests(nodes) => guest::sampler(&nodes.daemons[0]),
+            Testbed::Guests(nodes, count) => guest::sampler(&nodes.daemons[0], *count),
             Testbed::Cluster(nodes) => cluster_writes(nodes.daemons[0].control()),
             Testbed::Runtime(nodes) => Ok(container_starts(nodes.daemons[0].control())),
         }
@@ -77,7 +83,7 @@ impl Drop for Testbed {
         match self {
             Testbed::Peer(peer) => peer.kill_switch(),
             Testbed::Cluster(nodes) => nodes.daemons.iter_mut().for_each(|daemon| daemon.process.kill()),
-            Testbed::Guests(_) | Testbed::Runtime(_) => {}
+            Testbed::Guests(..) | Testbed::Runtime(_) => {}
         }
     }
 }

@@ -19,7 +19,7 @@ use crate::peers::{INTERFACE, Peer};
 use crate::probe::blast;
 
 /// Minimum duration of a sample. The speed of a virtual CPU can change by half within 20 ms.
-const SAMPLE: Duration = Duration::from_millis(1);
+pub const SAMPLE: Duration = Duration::from_millis(1);
 
 /// Time after which traffic that has not arrived is an error.
 pub const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -36,7 +36,7 @@ const PAYLOAD_BYTES: usize = 22;
 pub type Sampler<'a> = Box<dyn FnMut() -> anyhow::Result<f64> + 'a>;
 
 /// Returns a sampler that repeats `step`, each call of which does `amount` units of work.
-pub fn repeating<'a>(amount: f64, step: impl FnMut() -> anyhow::Result<()> + 'a) -> Sampler<'a> {
+fn repeating<'a>(amount: f64, step: impl FnMut() -> anyhow::Result<()> + 'a) -> Sampler<'a> {
     repeating_for(SAMPLE, amount, step)
 }
 

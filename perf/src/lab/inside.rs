@@ -14,7 +14,7 @@ use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::prctl;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::Signal;
-use nix::unistd::setsid;
+use nix::unistd::{Pid, setpgid, setsid};
 use vswitch_sys::mount::{Tree, mount_new};
 use vswitch_sys::netns::NetNs;
 
@@ -24,12 +24,22 @@ const RUN: &str = "/run";
 /// File with the nice value of this process's session, such as `/autogroup-7 nice 0`.
 const AUTOGROUP: &str = "/proc/self/autogroup";
 
+/// The session in which a program runs. With autogroups (sched(7)), each session is a group for the scheduler.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Session {
+    Own,
+    /// The benchmark's session.
+    Shared,
+}
+
 #[derive(Debug, clap::Args)]
 pub struct Inside {
     #[arg(long)]
     netns: Option<PathBuf>,
     #[arg(long)]
     own_run: bool,
+    #[arg(long)]
+    shared_session: bool,
     #[arg(last = true, required = true)]
     command: Vec<std::ffi::OsString>,
 }
@@ -37,8 +47,13 @@ pub struct Inside {
 /// Executes the command in place of this process; returns only on error.
 pub fn become_command(args: Inside) -> anyhow::Result<()> {
     prctl::set_pdeathsig(Signal::SIGKILL)?;
-    // Detach from the terminal, so that Ctrl-C reaches only the parent, which stops its children in order.
-    start_session()?;
+    // Leave the terminal's process group, so that Ctrl-C reaches only the parent, which stops its children in order.
+    if args.shared_session {
+        setpgid(Pid::this(), Pid::this())?;
+    } else {
+        start_session()?;
+    }
+
     crate::stop::unblock()?;
     if let Some(netns) = &args.netns {
         setns(NetNs::open(netns)?, CloneFlags::CLONE_NEWNET).context("cannot enter the namespace")?;

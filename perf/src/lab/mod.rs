@@ -20,6 +20,7 @@ use vswitch_sys::netns::NetNs;
 pub mod inside;
 pub mod process;
 
+use inside::Session;
 use process::Process;
 
 /// Network namespace, identified by a path that can be opened.
@@ -44,9 +45,13 @@ impl Netns {
     }
 
     /// Builds a command like [`Netns::command`], but with private mounts and a private /run.
-    pub fn command_with_own_run(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
+    pub fn command_with_own_run(&self, program: impl AsRef<std::ffi::OsStr>, session: Session) -> Command {
         let mut command = rig_command();
-        command.args(["inside", "--own-run", "--netns"]).arg(&self.0).arg("--").arg(program);
+        command.args(["inside", "--own-run"]);
+        if session == Session::Shared {
+            command.arg("--shared-session");
+        }
+        command.arg("--netns").arg(&self.0).arg("--").arg(program);
         command
     }
 

@@ -14,6 +14,7 @@ use vswitch_client::{Call, blocking::Client};
 use vswitch_proto::api::{Flow, FlowList};
 use vswitch_proto::id::MacAddr;
 
+use crate::lab::inside::Session;
 use crate::lab::process::{self, Process};
 use crate::lab::{Lab, Netns, find_program, set_sysctl};
 use crate::machine::{self, Received};
@@ -378,6 +379,8 @@ pub struct Setting {
     pub has_ipv6: bool,
     /// Link between two hosts, unless the peer's kind specifies a link that requires segmentation.
     pub wire: Wire,
+    /// The session in which vswitchd runs.
+    pub session: Session,
 }
 
 impl Peer {

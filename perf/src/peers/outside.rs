@@ -14,6 +14,7 @@ use super::vswitch::{self, Daemon, NETWORK};
 use super::{
     INTERFACE, Parts, PeerKind, Setting, Station, TIMEOUT, configure, container, host, need_program, wire,
 };
+use crate::lab::inside::Session;
 use crate::lab::process::{self, Process, SHORT};
 use crate::lab::{Lab, Netns, set_sysctl};
 use crate::machine;
@@ -151,7 +152,7 @@ const DESCRIPTORS: u32 = 65_536;
 
 /// Builds a command that runs on the host after bind-mounting each (source, target) pair in `mounts`.
 pub(super) fn with_mounts(host: &Netns, mounts: &[(&Path, &Path)], program: &Path) -> Command {
-    let mut command = host.command_with_own_run("sh");
+    let mut command = host.command_with_own_run("sh", Session::Own);
     let script = format!(
         "while [ \"$1\" != -- ]; do mount --bind \"$1\" \"$2\" || exit 1; shift 2; done; shift
          ulimit -n {DESCRIPTORS} 2>/dev/null || ulimit -n $(ulimit -Hn); exec \"$@\""

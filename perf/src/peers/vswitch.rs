@@ -37,7 +37,7 @@ impl Daemon {
     /// Starts vswitchd with additional arguments in the namespace `host`.
     pub fn start(host: &Netns, dir: &Path, setting: &Setting, args: &[&str]) -> anyhow::Result<Daemon> {
         let words = daemon(dir, setting)?;
-        let mut command = host.command_with_own_run(&words[0]);
+        let mut command = host.command_with_own_run(&words[0], setting.session);
         command.args(&words[1..]).args(args);
         Daemon::run(command, host, dir, setting)
     }

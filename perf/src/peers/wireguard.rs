@@ -9,6 +9,7 @@ use anyhow::{bail, ensure};
 use super::wire::{self, Wire};
 use super::{INTERFACE, Parts, TIMEOUT, Unavailable, configure, host, need_program, use_hosts_as_containers};
 use crate::lab::Lab;
+use crate::lab::inside::Session;
 use crate::lab::process::{self, Process};
 
 pub const PORT: u16 = 51820;
@@ -41,7 +42,7 @@ fn start(lab: &Lab, index: usize, program: &Path, dir: &Path) -> anyhow::Result<
     let host = host(lab, index);
     // The control socket is named after the interface, and its directory is shared if it exists on this machine.
     let name = format!("wg{:08x}", rand::random::<u32>());
-    let mut command = host.command_with_own_run(program);
+    let mut command = host.command_with_own_run(program, Session::Own);
     command.args(["--foreground", &name]);
     let mut process = Process::start("wireguard-go", command, dir)?;
 

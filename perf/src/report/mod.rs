@@ -8,7 +8,7 @@ use clap::ValueEnum;
 
 use crate::metric::Metric;
 use crate::peers::PeerKind;
-use crate::results::{Apart, Key, Results, Suite};
+use crate::results::{Apart, Key, Machine, Results, Suite};
 use chart::{Bar, Line};
 use table::Table;
 
@@ -69,22 +69,11 @@ fn facts(results: &Results) -> Vec<String> {
     let mut facts = vec![
         format!("Machine: {machine}"),
         format!("Suite {suite}, vswitch-perf {}, {} s", results.version, results.elapsed_s),
-        format!(
-            "Load by other processes before the run: {:.1}%; CPU time stolen by the hypervisor during the run: {:.1}%",
-            machine.busy_before_percent, machine.stolen_percent
-        ),
     ];
+    facts.extend(facts_of_cpus(machine));
 
     if !machine.congestion_control.is_empty() {
         facts.push(format!("TCP congestion control: {}", machine.congestion_control));
-    }
-
-    let Apart { near_ns, far_ns, retaken, kept } = machine.apart;
-    if near_ns > 0.0 {
-        facts.push(format!(
-            "Cache line latency between CPUs: {near_ns:.0} to {far_ns:.0} ns; {retaken} samples were repeated \
-             because it rose during the sample, and {kept} were kept although it was high"
-        ));
     }
 
     for info in &results.peers {
@@ -94,6 +83,24 @@ fn facts(results: &Results) -> Vec<String> {
             (None, None) => info.peer.about(),
         };
         facts.push(format!("{}: {what}", info.peer));
+    }
+
+    facts
+}
+
+/// Information about what may have disturbed a run: other load, stolen time, and CPUs that share no cache.
+pub fn facts_of_cpus(machine: &Machine) -> Vec<String> {
+    let mut facts = vec![format!(
+        "Load by other processes before the run: {:.1}%; CPU time stolen by the hypervisor during the run: {:.1}%",
+        machine.busy_before_percent, machine.stolen_percent
+    )];
+
+    let Apart { near_ns, far_ns, retaken, kept } = machine.apart;
+    if near_ns > 0.0 {
+        facts.push(format!(
+            "Cache line latency between CPUs: {near_ns:.0} to {far_ns:.0} ns; {retaken} samples were repeated \
+             because it rose during the sample, and {kept} were kept although it was high"
+        ));
     }
 
     facts

@@ -51,6 +51,10 @@ const ENCRYPTED: Source =
     Saved("encryption", [Err(NOT_MEASURED), Ok(("Encrypted vs. wireguard-go", "Segmented"))]);
 const GUESTS: Source =
     Saved("vhost", [Ok(("vswitch vs. Open vSwitch with DPDK", "64 bytes, 1,000 flows")), Err(NOT_MEASURED)]);
+const FOUR_GUESTS: Source = Saved(
+    "vhost",
+    [Ok(("vswitch, four guests vs. Open vSwitch, four guests", "64 bytes, 1,000 flows")), Err(NOT_MEASURED)],
+);
 const REMOTE_GUESTS: Source = Saved(
     "uplink",
     [
@@ -58,9 +62,9 @@ const REMOTE_GUESTS: Source = Saved(
         Ok(("Rootless VXLAN vs. Open vSwitch with VXLAN", "Mix, 1,000 flows")),
     ],
 );
-const REMOTE_GUESTS_TAP: Source = Saved(
+const REMOTE_GUESTS_BESIDE_CONTAINERS: Source = Saved(
     "uplink",
-    [Ok(("VXLAN with `--ports tap` vs. Open vSwitch with VXLAN", "Mix, 1,000 flows")), Err(NOT_MEASURED)],
+    [Ok(("VXLAN beside containers vs. Open vSwitch with VXLAN", "Mix, 1,000 flows")), Err(NOT_MEASURED)],
 );
 const WIRE: Source = Saved(
     "uplink",
@@ -68,7 +72,7 @@ const WIRE: Source = Saved(
 );
 
 /// The title, the baseline's title and the source of each row.
-const ROWS: [(&str, &str, Source); 31] = [
+const ROWS: [(&str, &str, Source); 32] = [
     ("TCP through five routers, 1 stream", "veth pairs", of_labs("chain", "TCP, 1 stream vs. veth pairs")),
     (
         "Round trip through five routers (lower is better)",
@@ -145,17 +149,18 @@ const ROWS: [(&str, &str, Source); 31] = [
         Run(Metric::Lookups, GATEWAY, PastaLarge),
     ),
     ("64-byte frames between guests, 1,000 flows", "Open vSwitch, DPDK", GUESTS),
+    ("64-byte frames among four guests, 1,000 flows", "Open vSwitch, DPDK", FOUR_GUESTS),
     ("Mixed frames between guests on two hosts, 1,000 flows", "Open vSwitch, AF_XDP", REMOTE_GUESTS),
     (
-        "Mixed frames between guests on two hosts, 1,000 flows, `--ports tap`",
+        "Mixed frames between guests on two hosts, 1,000 flows, beside containers",
         "Open vSwitch, AF_XDP",
-        REMOTE_GUESTS_TAP,
+        REMOTE_GUESTS_BESIDE_CONTAINERS,
     ),
     ("Mixed frames from a guest over a wire to an interface, 1,000 flows", "Open vSwitch, AF_XDP", WIRE),
 ];
 
 /// The titles and baselines of the rows that the README always has.
-const HEADLINES: [(&str, &str); 9] = [
+const HEADLINES: [(&str, &str); 13] = [
     ("TCP through five routers, 1 stream", "veth pairs"),
     ("TCP on one host, 1 stream", "Linux bridge"),
     ("redis on one host, 1 client", "Linux bridge"),
@@ -165,6 +170,10 @@ const HEADLINES: [(&str, &str); 9] = [
     ("nginx on a published port, 8 clients without keep-alive", "pasta"),
     ("Encrypted TCP, 1 stream, segmented", "wireguard-go"),
     ("TCP download, 1 stream", "pasta"),
+    ("64-byte frames between guests, 1,000 flows", "Open vSwitch, DPDK"),
+    ("64-byte frames among four guests, 1,000 flows", "Open vSwitch, DPDK"),
+    ("Mixed frames between guests on two hosts, 1,000 flows", "Open vSwitch, AF_XDP"),
+    ("Mixed frames between guests on two hosts, 1,000 flows, beside containers", "Open vSwitch, AF_XDP"),
 ];
 
 /// A title, the baseline's title, and the ratios with and without root.
@@ -272,8 +281,8 @@ mod tests {
 
     const UPLINK: &str = "\
 | Frame rate ratio | Mix, 1,000 flows |
-| VXLAN vs. Open vSwitch with VXLAN | 0.49 |
-| VXLAN with `--ports tap` vs. Open vSwitch with VXLAN | 1.30 |
+| VXLAN vs. Open vSwitch with VXLAN | 1.30 |
+| VXLAN beside containers vs. Open vSwitch with VXLAN | 0.49 |
 | Rootless VXLAN vs. Open vSwitch with VXLAN | 1.20 |
 ";
 
@@ -313,9 +322,9 @@ mod tests {
     }
 
     #[test]
-    fn the_readme_shows_root_guests_with_both_kinds_of_ports() {
+    fn the_readme_shows_root_guests_with_and_without_containers() {
         let [_, readme] = markdown(&[("lan", LAN), ("chain", &chain("1.10")), ("uplink", UPLINK)], "");
-        assert_eq!(root_ratios(&readme), ["0.90", "1.10", "0.49", "1.30"]);
+        assert_eq!(root_ratios(&readme), ["0.90", "1.10", "0.60 (0.50-0.70)", "1.30", "0.49"]);
     }
 
     #[test]

@@ -22,7 +22,7 @@ const TO_FILES: &str = "set portlist 0,2,1,3";
 /// Pairs the two ports of the switch.
 const IN_A_CIRCLE: &str = "set portlist 0,1";
 /// Time before each sample in which the switch fills its caches.
-const WARM_UP: Duration = Duration::from_millis(100);
+pub const WARM_UP: Duration = Duration::from_millis(100);
 /// Time after which frames that have not arrived count as lost.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(2);
 
