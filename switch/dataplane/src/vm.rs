@@ -61,7 +61,7 @@ pub const BACKLOG: i32 = 8;
 /// Maximum time for which dropping a device waits for its control thread.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Fewer frames than this are written to a ring one by one, which prefetches the buffers of later frames.
+/// Minimum number of frames in a batch for a ring. A batch prefetches only its own buffers, so a very short one would wait for them.
 const BATCH_MIN: usize = 3;
 
 /// The virtio-net header and the bytes of each of several frames.

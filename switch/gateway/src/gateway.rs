@@ -192,7 +192,7 @@ impl Gateway {
         self.io.poll(timer, TIMER)
     }
 
-    /// Returns a test for replies in hairpin connections, which must go through the gateway although they are frames between two
+    /// Returns a predicate for replies in hairpin connections, which must go through the gateway although they are frames between two
     /// containers. Returns `None` if there is no such connection.
     #[inline]
     pub fn hairpin_filter(&self) -> Option<impl Fn(&EntryPoint<'_>, &Frame<'_>) -> bool> {

@@ -171,7 +171,7 @@ impl HairpinTable {
         divert(flow.vni, flow.container, flow.client, is_diverted)
     }
 
-    /// Whether any frame could be a hairpinned reply. Unlike the test of a frame, this takes no lock.
+    /// Whether any frame could be a hairpinned reply. Unlike [`HairpinTable::is_hairpinned_reply`], this takes no lock.
     #[inline]
     pub fn expects_replies(&self) -> bool {
         self.reply_count.load(Ordering::Relaxed) > 0

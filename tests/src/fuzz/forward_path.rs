@@ -193,7 +193,7 @@ impl ForwardWorld {
         let start = decide(&self.tables, &self.fdb, &first, Ingress::Port(PortId(port.into())), self.now);
         let Some(run) = Run::start(&first, &start) else { return };
 
-        assert!(!run.matches(raw) || run.includes(frame));
+        assert!(!run.includes_unparsed(raw) || run.includes(frame));
         if run.includes(frame) {
             assert_eq!(
                 (decision.verdict, decision.learn, decision.charge),

@@ -20,7 +20,7 @@ use crate::frame::{Frame, FrameError};
 /// Maximum number of frames in a burst.
 pub const FRAMES_MAX: usize = u64::BITS as usize;
 
-/// Number of runs that a frame can join. Each further run replaces the newest one.
+/// Maximum number of remembered runs. Each further run replaces the newest one.
 const RUNS_MAX: usize = 16;
 
 /// The frames for one port. Bit N of `members` stands for frame N.
@@ -33,7 +33,7 @@ struct Group {
 /// The frame at which [`Sorter::sort`] stopped.
 #[derive(Debug)]
 pub enum Unsorted<'t, 'f> {
-    /// The frame has got its decision, which the caller must execute.
+    /// The frame has a decision, which the caller must execute.
     Decided(Frame<'f>, Decision<'t>),
     Invalid(FrameError),
 }
@@ -45,8 +45,8 @@ pub struct Sorter {
 }
 
 impl Sorter {
-    /// Sorts the first of at most [`FRAMES_MAX`] frames from one port, each with its virtio-net header. Returns the number of sorted
-    /// frames, and the next frame if there is one.
+    /// Sorts frames from one port until one cannot join a run. Returns the number of sorted frames, and the next frame if there is one.
+    /// `frames` has at most [`FRAMES_MAX`] frames, each with its virtio-net header.
     ///
     /// `decide` must make and record a frame's decision. `is_diverted` selects frames that must not be sorted, whatever their decision.
     #[inline]
@@ -71,7 +71,7 @@ impl Sorter {
         for (index, raw) in frames.iter().enumerate() {
             let bytes = raw.get(vnet_hdr::HEADER_BYTES..).unwrap_or_default();
             if let Some((run, group)) = runs.iter().find(|(run, _)| run.has_addresses_of(bytes))
-                && (is_diverted.is_none() && run.matches(raw) || includes(run, raw))
+                && (is_diverted.is_none() && run.includes_unparsed(raw) || includes(run, raw))
             {
                 self.groups[*group].members |= 1 << index;
                 continue;

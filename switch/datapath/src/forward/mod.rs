@@ -23,6 +23,7 @@
 //! | --- | --- |
 //! | forwarding decision | `decide.rs` |
 //! | reuse of a decision within a burst | `run.rs` |
+//! | sorting a burst by receiver | `burst.rs` |
 //! | port security | `guard.rs` |
 //! | wires (point-to-point networks) | `wire.rs` |
 //! | frames to the host itself | `host_filter.rs` |

@@ -26,7 +26,7 @@ pub struct Run<'t> {
     port: &'t Port,
     addresses: [u8; ADDRESSES_BYTES],
     is_wire: bool,
-    /// Maximum length of a frame that [matches](Run::matches).
+    /// Maximum length of a frame in [`Run::includes_unparsed`].
     frame_bytes_max: usize,
 }
 
@@ -72,9 +72,9 @@ impl<'t> Run<'t> {
     }
 
     /// Recognizes the usual frames of the run without parsing them. Those have no offloads, and come from the port's own addresses.
-    /// `raw` starts with the virtio-net header. The run [includes](Run::includes) every frame that matches, and possibly others.
+    /// `raw` starts with the virtio-net header. If this returns false, [`Run::includes`] may still return true.
     #[inline(always)]
-    pub fn matches(&self, raw: &[u8]) -> bool {
+    pub fn includes_unparsed(&self, raw: &[u8]) -> bool {
         let Some((header, bytes)) = raw.split_first_chunk() else { return false };
         let Some(ethernet) = Ethernet::new(bytes) else { return false };
 

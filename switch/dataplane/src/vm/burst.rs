@@ -8,7 +8,7 @@ use vswitch_proto::wire::vnet_hdr::HEADER_BYTES;
 const CACHE_LINE_BYTES: usize = 64;
 
 /// A burst is full once it has this many bytes, so that it stays in the CPU's own cache.
-const FULL_BYTES: usize = 48 << 10;
+pub(super) const FULL_BYTES: usize = 48 << 10;
 
 /// Space for one frame: its header, the frame, and one extra byte to detect oversized frames.
 const SLOT_BYTES: usize = BUFFER_BYTES + 1;

@@ -67,7 +67,7 @@ impl Captures {
         self.0.has_any.load(Relaxed)
     }
 
-    /// Copies a frame, which starts with its virtio-net header, to each capture.
+    /// Copies a virtio-net header and a frame, which consists of `start` and `rest`, to each capture.
     #[cold]
     pub(super) fn record(
         &self,

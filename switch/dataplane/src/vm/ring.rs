@@ -8,6 +8,7 @@ use vswitch_datapath::vhost_user::Features;
 use vswitch_proto::wire::vnet_hdr::{F_NEEDS_CSUM, HEADER_BYTES};
 use vswitch_sys::vhost::{Notifier, RingError, Virtqueue};
 
+use super::burst::FULL_BYTES;
 use super::close_reason::CloseReason;
 use super::{Burst, Frames, SendError};
 
@@ -116,7 +117,7 @@ impl Ring {
     /// Adds frames to `burst` as long as each has a single buffer.
     #[inline(never)]
     fn take_batch(&mut self, format: HeaderFormat, burst: &mut Burst) {
-        self.queue.take_batch(Burst::FRAMES_MAX, format.skipped, |frame| {
+        self.queue.take_batch(FULL_BYTES, format.skipped, |frame| {
             let Some(slot) = burst.slot() else { return false };
             let bytes = frame.copy_to(&mut slot[format.offset..]);
             format.normalize(slot);

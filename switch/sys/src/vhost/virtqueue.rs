@@ -264,7 +264,7 @@ impl Virtqueue {
         let single = self.single_buffer(head, WRITE).filter(|(_, room)| *room >= bytes);
         let Some((at, _)) = single.filter(|_| header_bytes == HEADER_BYTES) else {
             return self.put_scattered(
-                &mut for_one_buffer(header)[..header_bytes],
+                &mut with_one_buffer(header)[..header_bytes],
                 start,
                 rest,
                 bytes,
@@ -483,7 +483,7 @@ impl Virtqueue {
 
 /// Sets the field of a virtio-net header that counts the frame's buffers.
 #[inline(always)]
-fn for_one_buffer(mut header: [u8; HEADER_BYTES]) -> [u8; HEADER_BYTES] {
+fn with_one_buffer(mut header: [u8; HEADER_BYTES]) -> [u8; HEADER_BYTES] {
     header[10..].copy_from_slice(&1u16.to_le_bytes());
     header
 }
@@ -494,7 +494,7 @@ fn for_one_buffer(mut header: [u8; HEADER_BYTES]) -> [u8; HEADER_BYTES] {
 /// `at` must point to [`HEADER_BYTES`] bytes of guest memory.
 #[inline(always)]
 unsafe fn write_header(at: *mut u8, header: [u8; HEADER_BYTES]) {
-    let header = for_one_buffer(header);
+    let header = with_one_buffer(header);
     let at = at.cast::<[u8; HEADER_BYTES]>();
     // SAFETY: guaranteed by the caller.
     unsafe {

@@ -43,12 +43,17 @@ impl GuestFrame<'_> {
 }
 
 impl Virtqueue {
-    /// Passes up to `count` frames to `accept`, without their first `skip` bytes. It stops before a frame that `accept` refuses by
-    /// returning false, and before a chain that needs [`Virtqueue::take`].
+    /// Passes frames to `accept`, without their first `skip` bytes, until they add up to `wanted_bytes`. It stops earlier before a frame
+    /// that `accept` refuses by returning false, and before a chain that needs [`Virtqueue::take`].
     #[inline(always)]
-    pub fn take_batch(&mut self, count: usize, skip: usize, mut accept: impl FnMut(GuestFrame<'_>) -> bool) {
+    pub fn take_batch(
+        &mut self,
+        mut wanted_bytes: usize,
+        skip: usize,
+        mut accept: impl FnMut(GuestFrame<'_>) -> bool,
+    ) {
         let mut batch = ArrayVec::<Checked, BATCH_MAX>::new();
-        for ahead in 0..self.start_batch(count) {
+        for ahead in 0..self.start_batch(BATCH_MAX) {
             let head = self.head(self.next.wrapping_add(ahead));
             let Some((start, length)) = self.single_buffer(head, 0) else { break };
 
@@ -57,6 +62,11 @@ impl Virtqueue {
             prefetch(at, false);
             prefetch(at.wrapping_add(CACHE_LINE_BYTES - 1), false);
             batch.push(Checked { at, bytes: (length - skipped) as u32, head });
+
+            if length >= wanted_bytes {
+                break;
+            }
+            wanted_bytes -= length;
         }
 
         let mut taken = 0;
