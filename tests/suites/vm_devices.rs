@@ -257,6 +257,12 @@ fn each_guest_gets_its_frames_of_a_mixed_burst_in_order() {
                 _ => expected[to].push(frame.clone()),
             }
             prepare(&sender, index, &frame);
+            if random.random_ratio(1, 60) {
+                // The same buffer behind an indirect descriptor ends the batch.
+                let indirect = frame_address(index) + 0x400;
+                sender.describe(indirect, 0, (frame_address(index) - 12, 12 + frame.len() as u32, 0, 0));
+                sender.describe(table(TX), index, (indirect, 16, INDIRECT, 0));
+            }
         }
         sender.send_whole_ring();
 
@@ -288,25 +294,29 @@ fn a_guest_that_rewrites_its_ring_during_a_burst_gets_nothing_past_port_security
             let source = *[51, 53].choose(&mut random).unwrap();
             memory.write_all_at(&[source], frame_address(index) + 29).unwrap();
 
-            let kibibytes = *[0, 0, 0, 2].choose(&mut random).unwrap();
-            memory.write_all_at(&[4 * kibibytes], table(TX) + 16 * u64::from(index) + 9).unwrap();
+            // Byte 9 of a descriptor is the second byte of its length, so 8 adds 2,048 bytes.
+            let length = *[0, 0, 0, 8].choose(&mut random).unwrap();
+            memory.write_all_at(&[length], table(TX) + 16 * u64::from(index) + 9).unwrap();
         }
     };
 
     let dropped = |reason| switch.dataplane.totals().dropped(reason);
     let mut delivered = 0;
     let mut send = || {
+        let started = Instant::now();
         let mut sent = 0;
         while delivered < 2000 || dropped(DropReason::GuardIp) < 2000 || dropped(DropReason::Oversized) == 0 {
+            assert!(started.elapsed() < 4 * DEADLINE, "only {delivered} of {sent} frames were delivered");
             sender.send_whole_ring();
             sent += u64::from(RING_SIZE);
 
             let written = || switch.dataplane.port_counters(PortId(52)).unwrap().tx_frames;
             let refused = || dropped(DropReason::GuardIp) + dropped(DropReason::Oversized);
             wait_until("all frames are counted", || written() + refused(), |count| *count == sent);
-            for _ in std::mem::replace(&mut delivered, written())..written() {
+            while delivered < written() {
                 assert_eq!(receiver.receive().1, frame);
                 receiver.add_receive_buffers(1);
+                delivered += 1;
             }
         }
     };

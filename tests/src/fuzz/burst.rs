@@ -1,17 +1,17 @@
 //! Sorted bursts: every frame gets the decision that it would get alone, and each port gets its frames in order.
 //!
-//! The ports are those of [`forward_path`](super::forward_path). The first byte selects the kind of network and its port security. Each
+//! The ports are those of [`forward_path`](super::forward_path). The first byte selects the settings of the first network. Each
 //! burst then begins with its port, its number of frames, and whether some frames are diverted. A frame has five bytes:
 //!
 //! 1. the destination;
-//! 2. the protocol and the source MAC address;
+//! 2. the protocol, the offloads and the source MAC address;
 //! 3. the length;
 //! 4. the offset of a byte to change, where 120 to 127 truncates the frame, and more changes nothing;
 //! 5. the value of that byte, or the length.
 //!
 //! Whenever the sorter stops, the next byte may change the tables or the forwarding database.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -21,7 +21,7 @@ use vswitch_datapath::forward::{
     Decision, EntryPoint, Fdb, FdbConfig, ForwardConfig, Forwarder, Ingress, Verdict,
 };
 use vswitch_datapath::frame::Frame;
-use vswitch_datapath::tables::Tables;
+use vswitch_datapath::tables::{Lan, Location, Port, Role, Tables};
 use vswitch_proto::command::NetworkKind;
 use vswitch_proto::id::{MacAddr, PortId};
 use vswitch_proto::security::PortSecurity;
@@ -94,8 +94,11 @@ impl World {
         let ingress = Ingress::Port(PortId(port.into()));
         let is_diverted = |frame: &Frame<'_>| diverts && frame.bytes().len().is_multiple_of(8);
         let filter = diverts.then_some(|_: &EntryPoint<'_>, frame: &Frame<'_>| is_diverted(frame));
-        let decide =
-            |frame: &Frame<'_>| self.sorting.forwarder.forward(&self.tables, frame, ingress, self.now);
+        let mut decisions = 0;
+        let decide = |frame: &Frame<'_>| {
+            decisions += 1;
+            self.sorting.forwarder.forward(&self.tables, frame, ingress, self.now)
+        };
         let (count, unsorted) = sorter.sort(frames, decide, filter);
 
         let effects = |decision: Decision<'_>| (decision.verdict, decision.learn, decision.charge);
@@ -111,6 +114,10 @@ impl World {
             assert!(!is_diverted(&frame));
             expected.entry(to).or_default().push(raw.as_ptr());
         }
+
+        // Unless there are more runs than the sorter remembers, each needs one decision.
+        let runs: BTreeSet<_> = frames[..count].iter().map(|raw| &raw[HEADER_BYTES..][..12]).collect();
+        assert!(decisions <= runs.len() + 1 || runs.len() > 16);
 
         let mut written = BTreeMap::new();
         sorter.for_each_receiver(&frames[..count], |to, frames| {
@@ -158,10 +165,29 @@ impl World {
 fn tables_for(mode: u8, up: [bool; PORTS as usize]) -> Tables {
     let mut tables = tables(up);
     let network = Arc::make_mut(tables.networks.get_mut(&vni(0)).expect("the network exists"));
-    match mode % 4 {
+    let special = PortId(2);
+    let mut role = Role::Endpoint;
+    match mode % 8 {
         0 => network.kind = NetworkKind::Wire,
         1 => network.security = PortSecurity::Off,
+        3..=5 => {
+            role = Role::Host;
+            network.host = Some(special);
+            network.is_isolated = mode % 8 == 4;
+            if mode % 8 == 5 {
+                network.kind = NetworkKind::Wire;
+            }
+        }
+        6 => {
+            role = Role::Lan;
+            let routers = vec![[172, 17, 0, 1].into()];
+            network.lan = Some(Lan { location: Some(Location::Port(special)), routers, is_learning: true });
+        }
         _ => {}
+    }
+
+    if let Some(port) = tables.ports.get(&special) {
+        tables.ports.insert(special, Port { role, ..*port });
     }
     tables
 }
@@ -188,10 +214,15 @@ fn frame(port: u8, script: &mut Script<'_>) -> Option<Vec<u8>> {
     let ip = if kind % 4 == 0 {
         ethernet.ipv6(ipv6.octets(), [0xfd; 16], 64)
     } else {
-        ethernet.ipv4(ipv4.octets(), [172, 17, 0, 99], 64)
+        ethernet.ipv4(ipv4.octets(), [172, 17, 0, 2 + to % 4], 64)
     };
     let mut raw = vec![0; HEADER_BYTES];
     ip.udp(67, client_port).write(&mut raw, &payload).expect("the payload is short");
+
+    if kind % 4 == 2 {
+        // The UDP checksum is partial.
+        raw[..10].copy_from_slice(&[1, 0, 0, 0, 0, 0, 34, 0, 6, 0]);
+    }
 
     match raw.get_mut(usize::from(offset)) {
         Some(byte) if offset < 120 => *byte = value,

@@ -116,15 +116,22 @@ pub fn virtqueue(data: &[u8]) {
     assert!(read_all(&file) == file_with(&memory_in(&file)), "bytes outside the guest's memory were written");
 }
 
-/// Takes a batch whose third frame is refused. The frames must match the model.
+/// Takes a batch whose third frame is refused. The frames must match the model, although the guest overwrites its descriptors and its
+/// available ring between them.
 fn take_batch(queue: &mut Virtqueue, file: &File, skip: usize) {
     let memory = memory_in(file);
     let start = queue.position();
 
     let mut taken = 0;
-    queue.take_batch(SIZE, skip, |frame| {
+    let overwrite =
+        |bytes: &[u8]| file.write_all_at(bytes, REGIONS[0].0 as u64).expect("a memfd can be written");
+    queue.take_batch(1000, skip, |frame| {
+        // A buffer may lie within the ring.
+        overwrite(&memory[..USED]);
         let mut buffer = [0; 200];
         let bytes = frame.copy_to(&mut buffer);
+        overwrite(&[0xff; USED]);
+
         let expected = chain(&memory, start.wrapping_add(taken)).expect("the chain is valid");
         assert!(buffer[..bytes].iter().eq(expected.iter().skip(skip).take(200)));
 
@@ -132,7 +139,15 @@ fn take_batch(queue: &mut Virtqueue, file: &File, skip: usize) {
         taken += u16::from(is_accepted);
         is_accepted
     });
+    overwrite(&memory[..USED]);
+
     assert_eq!(queue.position(), start.wrapping_add(taken));
+
+    let head = head(&memory, start);
+    let [address, bytes, flags, _] = fields(&memory[16 * (head % SIZE)..]);
+    let (_, _, largest) = REGIONS[0];
+    let is_single = head < SIZE && flags == 0 && address < largest && address + bytes <= largest;
+    assert_eq!(taken > 0, is_single, "a batch takes exactly the frames that have a single buffer");
 }
 
 /// Puts a batch of frames. Nothing but their buffers and the used ring may change.
