@@ -13,7 +13,7 @@
 //! full disk, is counted, and the next successful write logs the count.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, BufRead, BufReader, Read, Seek};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -23,6 +23,7 @@ pub(super) const ENTRY_BYTES_MAX: usize = 16 << 10;
 /// Maximum length of a line in a log file, in bytes. It allows for an entry in which every byte is escaped, plus the other
 /// fields.
 pub(super) const LINE_BYTES_MAX: u64 = 8 * ENTRY_BYTES_MAX as u64;
+const HEADER_BYTES_MAX: u64 = 256;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -59,6 +60,10 @@ impl Amount {
     pub(super) fn add(&mut self, entry: &Entry) {
         self.lines += u64::from(entry.ends_line());
         self.bytes += entry.bytes.len() as u64;
+    }
+
+    pub(super) fn plus(self, other: Amount) -> Amount {
+        Amount { lines: self.lines + other.lines, bytes: self.bytes + other.bytes }
     }
 
     /// Subtracts `other`, saturating at 0.
@@ -119,6 +124,29 @@ pub(super) fn open_existing(path: &Path) -> io::Result<Option<File>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         other => other.map(Some),
     }
+}
+
+/// Reads the header of a file that was just opened, and rewinds the file. Returns `None` if the file is empty.
+pub(super) fn header_of(mut file: &File) -> io::Result<Option<Header>> {
+    let mut line = Vec::new();
+    BufReader::new(file.take(HEADER_BYTES_MAX)).read_until(b'\n', &mut line)?;
+    file.rewind()?;
+    Ok((!line.is_empty()).then(|| serde_json::from_slice(&line).unwrap_or_default()))
+}
+
+/// Returns the amount of output in the first `length` bytes of a file. This parses all of them, and moves the file's position.
+pub(super) fn measure(mut file: &File, length: u64) -> io::Result<Amount> {
+    file.rewind()?;
+    let mut file = BufReader::new(file.take(length));
+    let mut amount = Amount::default();
+    let mut line = Vec::new();
+    while file.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line)? > 0 {
+        if let Some(entry) = Entry::decode(&line) {
+            amount.add(&entry);
+        }
+        line.clear();
+    }
+    Ok(amount)
 }
 
 /// Formats a time as in Docker's logs, in UTC with nanosecond precision. The strings sort chronologically. A time before 1970,

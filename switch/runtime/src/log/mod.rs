@@ -2,6 +2,7 @@
 
 mod entry;
 mod reader;
+mod tail;
 mod writer;
 
 pub(crate) use entry::{Entry, Stream, rfc3339};
@@ -11,6 +12,7 @@ pub(crate) use writer::Writer;
 #[cfg(test)]
 mod tests {
     use std::fs;
+    use std::io::Write;
     use std::path::Path;
     use std::time::{Duration, UNIX_EPOCH};
 
@@ -56,6 +58,116 @@ mod tests {
             prop_assert_eq!(text, chunks.concat());
             prop_assert_eq!(gaps, vec![]);
         }
+    }
+
+    proptest! {
+        /// The writer is opened again at random, as at a restart.
+        #[test]
+        fn a_tail_is_the_end_of_the_whole_log(
+            chunks in prop::collection::vec(("[a\\n]{1,6}", prop_oneof![9 => Just(1), 1 => 1..9000_usize], any::<bool>()), 0..30),
+            file_bytes in prop_oneof![200..1000_u64, 1000..200_000_u64],
+            files in 1..5_u32,
+            lines in 0..25_usize,
+        ) {
+            let dir = tempfile::tempdir().unwrap();
+            let open = || Writer::open(dir.path(), limits(file_bytes, files)).unwrap();
+            let mut writer = open();
+            let mut written = Vec::new();
+            for (text, repeats, restarts) in chunks {
+                let chunk = text.replacen('a', &"a".repeat(repeats * 3), 1);
+                writer.append(Stream::Stdout, chunk.as_bytes(), UNIX_EPOCH);
+                written.extend(chunk.bytes());
+                if restarts {
+                    writer = open();
+                }
+            }
+
+            let (kept, gaps) = read(&mut Reader::open(dir.path()).unwrap());
+            let missing = written.strip_suffix(&kept[..]).unwrap();
+            let newlines = missing.iter().filter(|byte| **byte == b'\n').count();
+            prop_assert!(gaps == [gap(newlines as u64, missing.len() as u64, true)] || gaps.is_empty() && missing.is_empty());
+
+            let all: Vec<&[u8]> = kept.split_inclusive(|byte| *byte == b'\n').collect();
+            let wanted = match all.len().checked_sub(lines) {
+                Some(skipped) => (all[skipped..].concat(), Vec::new()),
+                None => (kept.clone(), gaps),
+            };
+            prop_assert_eq!(read(&mut Reader::open_tail(dir.path(), lines).unwrap()), wanted);
+        }
+    }
+
+    fn open_raw(dir: &Path) -> fs::File {
+        fs::File::options().append(true).create(true).open(dir.join("log")).unwrap()
+    }
+
+    #[test]
+    fn neither_a_restart_nor_a_tail_reads_a_terabyte_of_earlier_output() {
+        let dir = tempfile::tempdir().unwrap();
+        drop(Writer::open(dir.path(), limits(0, 1)).unwrap());
+        let mut file = open_raw(dir.path());
+        file.set_len(1 << 40).unwrap();
+        file.write_all(b"\n").unwrap();
+
+        let mut writer = Writer::open(dir.path(), limits(0, 1)).unwrap();
+        writer.append(Stream::Stdout, b"one\ntwo\nthree\n", UNIX_EPOCH);
+        assert_eq!(text(&mut Reader::open_tail(dir.path(), 2).unwrap()), "two\nthree\n");
+    }
+
+    #[test]
+    fn a_tail_skips_damage_and_waits_for_an_entry_that_is_half_written() {
+        let entry = |text: &str| {
+            Entry { time: rfc3339(UNIX_EPOCH), stream: Stream::Stdout, bytes: text.into() }.encode()
+        };
+        let dir = tempfile::tempdir().unwrap();
+        let last = entry("four\n");
+        let (begun, rest) = last.split_at(last.len() - 1);
+        // This file has no header.
+        let mut file = open_raw(dir.path());
+        let parts =
+            [&entry("one\n")[..], &entry("two\n"), &vec![0; 500_000], b"\n{}\n", &entry("three\n"), begun];
+        file.write_all(&parts.concat()).unwrap();
+
+        let mut readers = [0, 2, 9].map(|lines| Reader::open_tail(dir.path(), lines).unwrap());
+        assert_eq!(readers.each_mut().map(text), ["", "two\nthree\n", "one\ntwo\nthree\n"]);
+        file.write_all(rest).unwrap();
+        assert_eq!(readers.each_mut().map(text), ["four\n"; 3]);
+    }
+
+    #[test]
+    fn a_tail_is_whole_while_the_log_rotates() {
+        const LINES: u64 = 3000;
+        let dir = tempfile::tempdir().unwrap();
+        let mut writer = Writer::open(dir.path(), limits(400, 20)).unwrap();
+        let mut write =
+            move |number: u64| writer.append(Stream::Stdout, format!("{number:04}\n").as_bytes(), UNIX_EPOCH);
+        (0..10).for_each(&mut write);
+        let writing = std::thread::spawn(move || (10..LINES).for_each(write));
+
+        while !writing.is_finished() {
+            let mut reader = Reader::open_tail(dir.path(), 10).unwrap();
+            let mut next = None;
+            let mut count = 0;
+            while let Some(item) = reader.next_item().unwrap() {
+                match item {
+                    Item::Entry(entry) => {
+                        let number: u64 = String::from_utf8(entry.bytes).unwrap().trim().parse().unwrap();
+                        assert_eq!(
+                            number,
+                            next.unwrap_or(number),
+                            "no line is repeated, or lost without a notice"
+                        );
+                        next = Some(number + 1);
+                        count += 1;
+                    }
+                    Item::Gap(gap) => {
+                        next = next.map(|next| next + gap.missing.lines);
+                        count += gap.missing.lines;
+                    }
+                }
+            }
+            assert!(count >= 10, "{count}");
+        }
+        writing.join().unwrap();
     }
 
     #[test]
@@ -165,15 +277,19 @@ mod tests {
     fn a_reader_that_is_too_late_knows_what_it_missed() {
         let dir = tempfile::tempdir().unwrap();
         let mut writer = Writer::open(dir.path(), limits(200, 2)).unwrap();
-        writer.append(Stream::Stdout, b"first\n", UNIX_EPOCH);
+        writer.append(Stream::Stdout, b"first\nsecond\n", UNIX_EPOCH);
         let mut reader = Reader::open(dir.path()).unwrap();
-        assert_eq!(text(&mut reader), "first\n");
+        assert_eq!(text(&mut reader), "first\nsecond\n");
+        let mut tail = Reader::open_tail(dir.path(), 1).unwrap();
+        assert_eq!(text(&mut tail), "second\n");
         let mut lines = 0;
         while writer.file_number() < 4 {
             writer.append(Stream::Stdout, b"more\n", UNIX_EPOCH);
             lines += 1;
         }
+        let after_tail = read(&mut tail);
         let (read, gaps) = read(&mut reader);
+        assert_eq!(after_tail, (read.clone(), gaps.clone()));
         let missed = lines - read.len() as u64 / 5;
         assert_eq!(gaps, [gap(missed, missed * 5, false)]);
         assert!(read.starts_with(b"more\n"));

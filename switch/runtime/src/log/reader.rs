@@ -1,18 +1,18 @@
 //! Reader for a container's log. It supports concurrent appends and rotation.
 
 use std::fs::{self, File};
-use std::io::{self, BufRead, BufReader};
+use std::io::{self, BufRead, BufReader, Seek, SeekFrom};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::entry::{Amount, Entry, Header, LINE_BYTES_MAX, open_existing, path_of};
+use super::entry::{Amount, Entry, Header, LINE_BYTES_MAX, header_of, measure, open_existing, path_of};
+use super::tail::{self, Tail};
 
 /// Maximum number of files in a log. A reader tries to open each of them.
 const FILES_MAX: u32 = vswitch_proto::command::LogLimits::FILES_MAX;
 
 /// Maximum number of attempts to find the next file during a rotation.
 const SEARCHES_MAX: u32 = 5;
-const HEADER_BYTES_MAX: u64 = 256;
 
 /// Output that was deleted by log rotation before it could be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,16 +38,8 @@ pub(crate) struct Reader {
     /// Read position in the log: the current file's sequence number, and the number of lines and bytes of output before this
     /// position.
     position: Option<Header>,
-    /// Output that remains to be skipped before the requested tail begins.
-    skipped: Skip,
-}
-
-/// Amount of output to skip. Skipping stops as soon as either `entries` or `lines` reaches zero.
-#[derive(Debug, Clone, Copy, Default)]
-struct Skip {
-    entries: u64,
-    lines: u64,
-    gap: bool,
+    /// Number of bytes at the start of the current file that were skipped, and whose output is therefore missing from `position`.
+    uncounted: u64,
 }
 
 impl Reader {
@@ -64,57 +56,25 @@ impl Reader {
 
     fn at_start_of(file: Option<File>, dir: &Path) -> Reader {
         let file = file.map(BufReader::new);
-        Reader { dir: dir.into(), file, partial: Vec::new(), position: None, skipped: Skip::default() }
+        Reader { dir: dir.into(), file, partial: Vec::new(), position: None, uncounted: 0 }
     }
 
-    /// Opens the log in `dir` at `lines` lines before its current end. A final line without a newline counts as a line. To count
-    /// the lines, this function reads the entire log once, in constant memory.
+    /// Opens the log in `dir` at `lines` lines before its current end. A final line without a newline counts as a line. Earlier
+    /// lines are not read.
     pub(crate) fn open_tail(dir: &Path, lines: usize) -> io::Result<Reader> {
-        // Open the returned reader first, so that it sees every entry that is counted.
-        let mut reader = Reader::open(dir)?;
-        let mut counting = Reader::open(dir)?;
+        let Some(Tail { mut file, header, offset }) = tail::find(dir, lines)? else {
+            return Reader::open(dir);
+        };
+        let uncounted = offset.unwrap_or(0);
+        file.seek(SeekFrom::Start(uncounted))?;
 
-        let mut skip = Skip::default();
-        let mut open_end = false;
-        while let Some(item) = counting.next_item()? {
-            if let Item::Entry(entry) = item {
-                skip.entries += 1;
-                skip.lines += u64::from(entry.ends_line());
-                open_end = !entry.ends_line();
-            }
-        }
-
-        let all = skip.lines + u64::from(open_end);
-        skip.lines = all.saturating_sub(lines as u64);
-        // Suppress a gap at the start of the log if it precedes the requested lines.
-        skip.gap = all >= lines as u64;
-        if skip.lines == 0 {
-            skip.entries = 0;
-        }
-
-        reader.skipped = skip;
-        Ok(reader)
+        // A reader without a position reports the output that precedes its first file as missing.
+        let position = offset.map(|_| header);
+        Ok(Reader { position, uncounted, ..Reader::at_start_of(Some(file), dir) })
     }
 
     /// Returns the next entry or gap, or `None` at the current end of the log. Lines that are not entries are skipped.
     pub(crate) fn next_item(&mut self) -> io::Result<Option<Item>> {
-        while let Some(item) = self.next_unskipped()? {
-            match &item {
-                Item::Gap(gap) if self.skipped.gap && gap.at_start => {}
-                Item::Entry(entry) if self.skipped.entries > 0 => {
-                    self.skipped.entries -= 1;
-                    self.skipped.lines -= u64::from(entry.ends_line()).min(self.skipped.lines);
-                    if self.skipped.lines == 0 {
-                        self.skipped.entries = 0;
-                    }
-                }
-                _ => return Ok(Some(item)),
-            }
-        }
-        Ok(None)
-    }
-
-    fn next_unskipped(&mut self) -> io::Result<Option<Item>> {
         loop {
             let Some(file) = &mut self.file else {
                 self.file = open_existing(&path_of(&self.dir, 0))?.map(BufReader::new);
@@ -154,10 +114,9 @@ impl Reader {
     fn open_next_file(&mut self) -> io::Result<bool> {
         let file = self.file.as_ref().expect("the caller reads it").get_ref();
         let inode = file.metadata()?.ino();
-        match fs::metadata(path_of(&self.dir, 0)) {
-            Ok(current) if current.ino() != inode => {}
-            // The current file is still the newest, or `log` is briefly missing during a rotation.
-            _ => return Ok(false),
+        // `log` is briefly missing during a rotation, and there may be newer files even then.
+        if fs::metadata(path_of(&self.dir, 0)).is_ok_and(|current| current.ino() == inode) {
+            return Ok(false);
         }
 
         // The writer may have appended to this file between the last read and the rotation.
@@ -171,9 +130,17 @@ impl Reader {
             match next_file(&self.dir, after)? {
                 // Rotation renames files one at a time, so the search may have missed a file. Search again.
                 Some((number, _)) if number > after + 1 && attempt + 1 < SEARCHES_MAX => {}
-                Some((_, file)) => {
+                Some((number, next)) => {
+                    // Only the size of a gap depends on the output that was skipped.
+                    let uncounted = std::mem::take(&mut self.uncounted);
+                    if number > after + 1
+                        && let Some(position) = &mut self.position
+                    {
+                        position.before = position.before.plus(measure(file, uncounted)?);
+                    }
+
                     self.partial.clear();
-                    self.file = Some(BufReader::new(file));
+                    self.file = Some(BufReader::new(next));
                     return Ok(true);
                 }
                 None => {}
@@ -189,20 +156,12 @@ fn next_file(dir: &Path, after: u64) -> io::Result<Option<(u64, File)>> {
     let mut next: Option<(u64, File)> = None;
     for place in 0..FILES_MAX {
         let Some(file) = open_existing(&path_of(dir, place))? else { continue };
-        let number = number_of(&file)?;
+        let number = header_of(&file)?.unwrap_or_default().file;
         if number > after && next.as_ref().is_none_or(|(least, _)| number < *least) {
             next = Some((number, file));
         }
     }
     Ok(next)
-}
-
-/// Reads the sequence number from a file's header, and rewinds the file.
-fn number_of(mut file: &File) -> io::Result<u64> {
-    let mut line = Vec::new();
-    io::Read::take(BufReader::new(file), HEADER_BYTES_MAX).read_until(b'\n', &mut line)?;
-    io::Seek::rewind(&mut file)?;
-    Ok(serde_json::from_slice::<Header>(&line).unwrap_or_default().file)
 }
 
 /// Opens the newest file whose first entry is older than `time`, or the oldest file if there is no such file.

@@ -1,16 +1,14 @@
 //! Writer that appends to a container's log and rotates it.
 
 use std::fs::{self, File};
-use std::io::{self, BufRead, BufReader, Write as _};
+use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use vswitch_proto::command::LogLimits;
 
-use super::entry::{
-    Amount, ENTRY_BYTES_MAX, Entry, Header, LINE_BYTES_MAX, Stream, open_existing, path_of, rfc3339,
-};
+use super::entry::{Amount, ENTRY_BYTES_MAX, Entry, Header, Stream, header_of, measure, path_of, rfc3339};
 use vswitch_sys::replace::ignore_absent;
 
 /// Maximum size of one write, in bytes, unless a single entry is larger.
@@ -23,8 +21,11 @@ pub(crate) struct Writer {
     file: File,
     number: u64,
     length: u64,
-    /// Total amount of output in all files of this log, including deleted files.
+    /// Total amount of output in all files of this log, including deleted files, except for the `uncounted` part.
     written: Amount,
+    /// Length that the current file had when it was opened. Only the next header needs the amount of output in that part, so it is
+    /// counted at the rotation.
+    uncounted: u64,
     limits: LogLimits,
     /// Number of output bytes lost since the last successful write.
     bytes_lost: u64,
@@ -33,15 +34,19 @@ pub(crate) struct Writer {
 impl Writer {
     /// Opens the log in `dir` for appending, and creates it if necessary.
     pub(crate) fn open(dir: &Path, limits: LogLimits) -> io::Result<Writer> {
-        let path = path_of(dir, 0);
-        let (header, held) = measure(&path)?;
-        let file = open_append(&path)?;
+        let file = open_append(&path_of(dir, 0))?;
+        let header = header_of(&file)?.unwrap_or_default();
         let length = file.metadata()?.len();
-        let mut written = header.before;
-        written.lines += held.lines;
-        written.bytes += held.bytes;
-        let mut writer =
-            Writer { dir: dir.into(), file, number: header.file, length, written, limits, bytes_lost: 0 };
+        let mut writer = Writer {
+            dir: dir.into(),
+            file,
+            number: header.file,
+            length,
+            written: header.before,
+            uncounted: length,
+            limits,
+            bytes_lost: 0,
+        };
         if length == 0 {
             writer.start_file()?;
         }
@@ -84,8 +89,7 @@ impl Writer {
         match self.write(&json) {
             Ok(()) => {
                 self.bytes_lost = 0;
-                self.written.lines += added.lines;
-                self.written.bytes += added.bytes;
+                self.written = self.written.plus(added);
             }
             Err(_) => self.bytes_lost += output.bytes,
         }
@@ -104,6 +108,10 @@ impl Writer {
     }
 
     fn rotate(&mut self) -> io::Result<()> {
+        // A read error only makes the notices of missing output too low, which is no reason to lose new output.
+        let earlier = measure(&self.file, std::mem::take(&mut self.uncounted)).unwrap_or_default();
+        self.written = self.written.plus(earlier);
+
         for number in (1..self.limits.files_max().get()).rev() {
             ignore_absent(fs::rename(path_of(&self.dir, number - 1), path_of(&self.dir, number)))?;
         }
@@ -138,27 +146,5 @@ impl Writer {
 }
 
 fn open_append(path: &Path) -> io::Result<File> {
-    File::options().append(true).create(true).mode(0o600).open(path)
-}
-
-/// Returns a file's header and the amount of output that the file contains.
-fn measure(path: &Path) -> io::Result<(Header, Amount)> {
-    let mut header = Header::default();
-    let mut held = Amount::default();
-    let Some(file) = open_existing(path)? else { return Ok((header, held)) };
-
-    let mut file = BufReader::new(file);
-    let mut line = Vec::new();
-    loop {
-        line.clear();
-        if io::Read::take(&mut file, LINE_BYTES_MAX).read_until(b'\n', &mut line)? == 0 {
-            return Ok((header, held));
-        }
-
-        match (Entry::decode(&line), serde_json::from_slice(&line)) {
-            (Some(entry), _) => held.add(&entry),
-            (None, Ok(read)) => header = read,
-            (None, Err(_)) => {}
-        }
-    }
+    File::options().read(true).append(true).create(true).mode(0o600).open(path)
 }
