@@ -39,6 +39,7 @@ impl FromStr for Published {
 /// can replace each comma, because the engines split their `--network` flag at commas.
 pub fn cluster_ports(text: &str) -> Result<Vec<PortRequest>, String> {
     let mut requests = Vec::new();
+    let mut host_ports = BTreeSet::new();
     for value in text.split_whitespace() {
         let invalid = |reason: &str| format!("invalid {PUBLISH_OPTION} {value:?}: {reason}");
         let parsed = any_form(&value.replace(';', ","), PublishMode::Cluster);
@@ -51,12 +52,11 @@ pub fn cluster_ports(text: &str) -> Result<Vec<PortRequest>, String> {
             if request.mode != PublishMode::Cluster || request.host_ip.is_some() {
                 return Err(invalid("it publishes on all nodes; for one host or address, use --publish"));
             }
-            let is_fixed =
-                request.host_ports.is_some_and(|range| range.first == range.last && range.first != 0);
+            let is_fixed = request.host_key().is_some_and(|(_, number)| number != 0);
             if !is_fixed || request.container_port == 0 {
                 return Err(invalid("give one host port for each container port, such as 8080:80"));
             }
-            if requests.iter().any(|other| request.has_host_ports_of(other)) {
+            if !host_ports.insert(request.host_key()) {
                 return Err(invalid("the host port is given twice; choose another one"));
             }
 

@@ -456,3 +456,34 @@ fn a_udp_client_keeps_receiving_after_its_node_restarts() {
     client.send(b"subscribe").unwrap();
     wait_until_received(&server, server.recv_from(&mut [0; 20]).unwrap().1, &client, b"asked");
 }
+
+/// Any step that compared the ports in pairs, or handled all sockets for each port, would take minutes.
+#[test]
+fn a_large_range_is_shared_and_unpublished() {
+    const RANGE: &str = "20000-20499";
+    let cluster = cluster(2);
+    let lab = &cluster.labs[0];
+    let ports = format!("published={RANGE},target=1-500,mode=cluster");
+    let wait_for_all = |count: usize| {
+        for lab in &cluster.labs {
+            let listening = || lab.sh("ss -4Hltn 'sport >= 20000 and sport < 20500'").lines().count();
+            wait_until(&format!("{count} sockets listen"), listening, |found| *found == count);
+        }
+    };
+
+    assert_eq!(serve(lab, "one", &ports), "");
+    assert_eq!(serve(lab, "two", &ports), "");
+    wait_for_all(1000);
+
+    // The next replica takes over the sockets that this one leaves behind.
+    lab.ok_again(&["rm", "-f", "two"]);
+    assert_eq!(serve(lab, "three", &ports), "");
+    wait_for_servers(&cluster, 1, 20_079, &["one", "three"]);
+    wait_for_all(1000);
+
+    lab.ok_again(&["port", "rm", "one", RANGE]);
+    assert_eq!(lab.ok(&["port", "one"]), "");
+    wait_for_servers(&cluster, 1, 20_079, &["three"]);
+    lab.ok_again(&["rm", "-f", "three"]);
+    wait_for_all(0);
+}

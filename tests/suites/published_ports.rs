@@ -234,3 +234,14 @@ fn ports_are_added_and_removed_while_a_container_runs() {
     lab.ok(&["start", "web"]);
     assert_eq!(ports(&lab, "web"), "0.0.0.0:8080->80/tcp, [::]:8080->80/tcp");
 }
+
+/// Trying the taken ports again for each request would take longer than the client waits.
+#[test]
+fn many_ports_come_from_one_range() {
+    let lab = Lab::new();
+    let flags: Vec<String> =
+        (1..=1000).map(|port| format!("--publish=127.0.0.1:20000-20999:{port}")).collect();
+    let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
+    lab.ok(&[&["run", "-d", "--name=pool"], &flags[..], &["sleep", "1000"]].concat());
+    assert_eq!(lab.ok(&["port", "pool", "1000"]), "127.0.0.1:20999\n");
+}

@@ -10,7 +10,7 @@
 //! An error is printed as `{"error": "..."}`, with exit code 1. Podman does not notify plugins when a network is removed, so the
 //! vswitch network remains until it is removed with vswitchctl.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::env;
 use std::net::IpAddr;
 use std::process::ExitCode;
@@ -396,7 +396,8 @@ fn set_up(input: &[u8], netns: &str) -> Result<Value, String> {
     };
 
     let cluster_ports = cluster_ports(&request.network_options)?;
-    if cluster_ports.iter().any(|port| wanted.publish.iter().any(|other| port.has_host_ports_of(other))) {
+    let host_ports: BTreeSet<_> = wanted.publish.iter().filter_map(PortRequest::host_key).collect();
+    if cluster_ports.iter().filter_map(PortRequest::host_key).any(|port| host_ports.contains(&port)) {
         return Err(PUBLISHED_TWICE.into());
     }
 

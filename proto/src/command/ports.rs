@@ -67,7 +67,7 @@ impl fmt::Display for ContainerPort {
 }
 
 /// Request to publish one port of a container.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(remote = "Self", deny_unknown_fields)]
 pub struct PortRequest {
@@ -97,9 +97,10 @@ impl PortRequest {
         PublishedPort { protocol, host_ip, host_port, container_port, mode, nodes: self.nodes.clone() }
     }
 
-    /// Whether both requests ask for the same host ports and protocol.
-    pub fn has_host_ports_of(&self, other: &PortRequest) -> bool {
-        (self.protocol, self.host_ports) == (other.protocol, other.host_ports)
+    /// Returns the protocol and number of the host port, if the request asks for exactly one.
+    pub fn host_key(&self) -> Option<(Protocol, u16)> {
+        let range = self.host_ports.filter(|range| range.first == range.last)?;
+        Some((self.protocol, range.first))
     }
 
     /// Returns the container port and protocol.
@@ -109,7 +110,7 @@ impl PortRequest {
 }
 
 /// Inclusive range of ports.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(remote = "Self", deny_unknown_fields)]
 pub struct PortRange {
@@ -164,12 +165,17 @@ impl PublishedPort {
         SocketAddr::new(self.host_ip, self.host_port)
     }
 
+    /// Returns the protocol and number of the host port. Ports can overlap only if these are equal.
+    pub const fn host_key(&self) -> (Protocol, u16) {
+        (self.protocol, self.host_port)
+    }
+
     /// Whether the two published ports conflict, because they need the same port on the same host address.
     pub fn overlaps(&self, other: &PublishedPort) -> bool {
         let is_any = |ip: IpAddr| ip == Ipv4Addr::UNSPECIFIED || ip == Ipv6Addr::UNSPECIFIED;
         let one = self.host_ip;
         let two = other.host_ip;
-        (self.protocol, self.host_port) == (other.protocol, other.host_port)
+        self.host_key() == other.host_key()
             && one.is_ipv4() == two.is_ipv4()
             && (one == two || is_any(one) || is_any(two))
     }

@@ -2,7 +2,7 @@
 //!
 //! These types are used in API requests and stored with the container.
 
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::net::IpAddr;
@@ -58,14 +58,13 @@ pub struct Settings {
 impl Settings {
     /// Returns the ports to publish, without duplicates. With `publish_all`, the exposed ports are included.
     pub fn port_requests(&self) -> Vec<PortRequest> {
-        let mut requests: Vec<PortRequest> = Vec::with_capacity(self.publish.len());
-        for request in &self.publish {
-            if !requests.contains(request) {
-                requests.push(request.clone());
-            }
-        }
+        let mut seen = BTreeSet::new();
+        let mut requests: Vec<PortRequest> =
+            self.publish.iter().filter(|request| seen.insert(*request)).cloned().collect();
+
+        let mut published: BTreeSet<ContainerPort> = requests.iter().map(PortRequest::container).collect();
         for exposed in self.expose.iter().filter(|_| self.publish_all) {
-            if requests.iter().all(|request| request.container() != *exposed) {
+            if published.insert(*exposed) {
                 let ContainerPort { port: container_port, protocol } = *exposed;
                 requests.push(PortRequest { container_port, protocol, ..PortRequest::default() });
             }

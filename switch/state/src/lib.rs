@@ -98,7 +98,7 @@ pub use lookup::{LookupError, Object};
 pub use mismatch::{Difference, Mismatch};
 pub use network::{Network, Uplink, gateway_mac};
 pub use options::Options;
-pub use ports::{NotUnpublished, Unpublished, of_cluster};
+pub use ports::{NotUnpublished, PortHolders, PortIndex, Unpublished, of_cluster};
 pub use rejected::{Holder, NotAHost, Rejected};
 pub use sharded::Change;
 pub use shared::Shared;

@@ -378,7 +378,7 @@ pub fn again(view: View<'_>, failed: &Action, settings: &Settings) -> Option<Act
             Some(Action::WriteHosts { container: *container, content, name_server })
         }
         Action::SetLink { container, port, .. } => link::again(view, container, *port),
-        Action::Publish { container, .. } => ports::publication(view, container),
+        Action::Publish { container, .. } => ports::Publications::new(view).of(container),
         Action::Join(join) => {
             let endpoint = view.local.endpoint(&join.endpoint)?;
             external::external(view, endpoint).map(Action::Join)
@@ -392,7 +392,7 @@ pub fn again(view: View<'_>, failed: &Action, settings: &Settings) -> Option<Act
             if has_endpoint { None } else { Some(failed.clone()) }
         }
         Action::Unpublish { container } => {
-            let is_published = ports::publication(view, container).is_some();
+            let is_published = ports::Publications::new(view).of(container).is_some();
             if is_published { None } else { Some(failed.clone()) }
         }
     }

@@ -14,7 +14,7 @@ use vswitch_proto::id::{EndpointId, MacAddr, Name, NetworkId, NodeId, PortId};
 use vswitch_proto::wire::encapsulation::Encapsulation;
 
 use crate::shared::Lease;
-use crate::{Container, Feature, View};
+use crate::{Container, Feature, PortIndex, View};
 
 /// The conclusions of the [table of peers](crate::peers) about replicas. Only the [unreachable nodes](Outages::nodes) survive a
 /// restart, in the file `silent-nodes.json`.
@@ -110,9 +110,8 @@ impl<'a> View<'a> {
     pub fn shares_port(self, container: &Container) -> bool {
         let others = self.shared.services().filter(|(lease, _)| lease.container != container.id);
         let mut ports = others.flat_map(|(_, service)| &service.ports);
-        ports.any(|port| {
-            container.ports.iter().any(|own| own.protocol == port.protocol && own.host() == port.host())
-        })
+        let own = PortIndex::of(&container.ports);
+        ports.any(|port| own.get(port.host_key()).any(|own| own.host_ip == port.host_ip))
     }
 
     /// Returns the leases of other nodes that share one of this node's ports with another container.

@@ -74,7 +74,8 @@ async fn try_publish(
             "{PUBLISH_OPTION} is set on two of its networks: list all ports on one of them"
         )));
     }
-    if held.ports.iter().any(|port| wanted.iter().any(|request| cluster_ports::needs(request, port))) {
+    let needed = cluster_ports::by_host_port(&wanted);
+    if held.ports.iter().any(|port| needed.get(port.host_key()).next().is_some()) {
         return Err(conflict(port_syntax::PUBLISHED_TWICE));
     }
     cluster_ports::check(seen.view(), &held.attachments, true, &wanted)?;

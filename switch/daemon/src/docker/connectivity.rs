@@ -25,7 +25,7 @@ use crate::host::ports::{Publisher, has_ipv6, reserve};
 use crate::shared::published::Reserved;
 use crate::shared::{blocking, random_request_id};
 use vswitch_datapath::frame::headers::{PROTOCOL_TCP, PROTOCOL_UDP};
-use vswitch_state::{Container, Uplink, of_cluster};
+use vswitch_state::{Container, PortIndex, Uplink, of_cluster};
 
 /// Maximum time to wait for the kernel to destroy the interface of an exited container.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -283,11 +283,16 @@ pub(super) async fn exited_publishers(
     requests: &[PortRequest],
 ) -> Vec<ContainerId> {
     let state = control.state();
-    let conflicts = |port: &PublishedPort| requests.iter().any(|request| overlap(request, port));
+    let conflicts = |publisher: &Container| {
+        let ports = PortIndex::of(&publisher.ports);
+        requests.iter().any(|request| overlaps_any(request, &ports))
+    };
     let publishers = state.owned_endpoints().filter(|(other, _)| other.id != *endpoint);
     let until = Instant::now() + EXIT_TIMEOUT;
     let mut ended = Vec::new();
-    for (publisher, owner) in publishers.filter(|(publisher, _)| publisher.ports.iter().any(conflicts)) {
+    for (publisher, owner) in
+        publishers.filter(|(publisher, _)| !publisher.ports.is_empty() && conflicts(publisher))
+    {
         if owner.sandbox.is_none() || has_exited(control, publisher, until).await {
             ended.push(publisher.id);
         }
@@ -295,13 +300,14 @@ pub(super) async fn exited_publishers(
     ended
 }
 
-/// Returns whether a published port may conflict with a request.
-fn overlap(request: &PortRequest, port: &PublishedPort) -> bool {
-    let is_same_address = request
-        .host_ip
-        .is_none_or(|ip| ip == port.host_ip || ip.is_unspecified() || port.host_ip.is_unspecified());
-    let is_in = |range: PortRange| (range.first..=range.last).contains(&port.host_port);
-    request.protocol == port.protocol && is_same_address && request.host_ports.is_some_and(is_in)
+/// Returns whether one of the published ports may conflict with a request.
+fn overlaps_any(request: &PortRequest, ports: &PortIndex<&PublishedPort>) -> bool {
+    let is_same_address = |port: &&PublishedPort| {
+        request
+            .host_ip
+            .is_none_or(|ip| ip == port.host_ip || ip.is_unspecified() || port.host_ip.is_unspecified())
+    };
+    request.host_ports.is_some_and(|range| ports.range(request.protocol, range).any(is_same_address))
 }
 
 #[cfg(test)]
@@ -351,7 +357,7 @@ mod tests {
             (request("", 8081, 8081), false),
             (PortRequest { host_ports: None, ..request("", 1, 1) }, false),
         ] {
-            assert_eq!(overlap(&request, &held), is_rival, "{request:?}");
+            assert_eq!(overlaps_any(&request, &PortIndex::of([&held])), is_rival, "{request:?}");
         }
     }
 }

@@ -2,10 +2,10 @@
 //! the cluster would come too late to fail the engine's command.
 
 use vswitch_proto::api::{Error, ErrorKind};
-use vswitch_proto::command::{Attachment, PortRange, PortRequest, PublishMode, PublishedPort};
+use vswitch_proto::command::{Attachment, PortRequest, PublishMode, PublishedPort};
 use vswitch_proto::id::{Name, NetworkId};
 use vswitch_proto::port_syntax::PUBLISH_OPTION;
-use vswitch_state::{Holder, Rejected, View};
+use vswitch_state::{Holder, PortIndex, Rejected, View};
 
 use crate::shared::error;
 
@@ -25,10 +25,11 @@ pub fn check(
         error(ErrorKind::Invalid, message)
     })?;
 
+    let wanted = by_host_port(wanted);
     let check_other = |holder: Holder, network: NetworkId, aliases: &[Name], ports: &[PublishedPort]| {
         let is_replica = network == own.network
             && (!knows_aliases || aliases.iter().any(|alias| own.aliases.contains(alias)));
-        if let Some(taken) = ports.iter().find(|port| conflicts(wanted, port, is_replica)) {
+        if let Some(taken) = ports.iter().find(|port| conflicts(&wanted, port, is_replica)) {
             let refusal = Rejected::PortPublished { port: taken.host_port, holder };
             return Err(error(ErrorKind::Conflict, refusal.to_string()));
         }
@@ -55,16 +56,16 @@ pub fn check(
 }
 
 /// Returns whether a request needs another container's cluster-wide port. Replicas may share it for the same container port.
-fn conflicts(wanted: &[PortRequest], port: &PublishedPort, is_replica: bool) -> bool {
+fn conflicts(wanted: &PortIndex<&PortRequest>, port: &PublishedPort, is_replica: bool) -> bool {
     if port.mode != PublishMode::Cluster {
         return false;
     }
 
-    let mut same = wanted.iter().filter(|request| needs(request, port));
+    let mut same = wanted.get(port.host_key());
     same.any(|request| !is_replica || request.container_port != port.container_port)
 }
 
-/// Returns whether a cluster-wide request needs the host port of a published port.
-pub fn needs(request: &PortRequest, port: &PublishedPort) -> bool {
-    request.protocol == port.protocol && request.host_ports == Some(PortRange::one(port.host_port))
+/// Indexes cluster-wide requests by the host ports that they need.
+pub fn by_host_port(requests: &[PortRequest]) -> PortIndex<&PortRequest> {
+    requests.iter().filter_map(|request| Some((request.host_key()?, request))).collect()
 }

@@ -1,6 +1,7 @@
 //! Publishes and unpublishes a container's ports. They are bound when the container starts, when it joins its first non-internal
 //! network, or on request.
 
+use std::collections::BTreeSet;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 
@@ -40,14 +41,16 @@ pub async fn publish(change: Change<'_>, reference: &str, wanted: Vec<PortReques
         check_publisher(found, &wanted)?;
 
         let mut requests = found.port_requests();
+        let old: BTreeSet<&PortRequest> = requests.iter().collect();
+        let mut seen = BTreeSet::new();
         let mut new: Vec<PortRequest> = Vec::with_capacity(wanted.len());
         for request in wanted {
-            if requests.contains(&request) {
+            if old.contains(&request) {
                 let host = request.host_ports.map(|range| format!("{range}:")).unwrap_or_default();
                 let message = format!("{host}{} is already published by {}", request.container(), found.name);
                 return Err(error(ErrorKind::Conflict, message));
             }
-            if !new.contains(&request) {
+            if seen.insert(request.clone()) {
                 new.push(request);
             }
         }

@@ -8,7 +8,7 @@
 //!
 //! For Podman containers, Podman binds the ports and the daemon [takes them over](podman).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -32,7 +32,7 @@ use crate::shared::{Daemon, error};
 use podman::PodmanSockets;
 use process::port_user;
 use vswitch_state::plan::Attach;
-use vswitch_state::{Holder, PUBLISHED_MAX, Rejected, State, View, of_cluster};
+use vswitch_state::{Holder, PUBLISHED_MAX, PortHolders, PortIndex, Rejected, View, of_cluster};
 
 pub mod podman;
 mod process;
@@ -126,24 +126,28 @@ pub struct Publisher {
 
 struct Claim<'a> {
     daemon: &'a Daemon,
-    state: &'a State,
     container: ContainerId,
+    /// The ports that the container already publishes.
+    own: PortIndex<&'a PublishedPort>,
+    others: PortHolders<'a>,
+    /// The protocol, requested address and host port of the earlier requests of this reservation.
+    found: BTreeSet<(Protocol, Option<IpAddr>, u16)>,
     kept: Option<&'a PodmanSockets>,
 }
 
 impl Claim<'_> {
-    /// Returns the ports that the container already publishes.
-    fn published(&self) -> &[PublishedPort] {
-        self.state.container(&self.container).map_or(&[], |container| &container.ports)
+    /// Returns the ports that the container already publishes on a host port.
+    fn published(&self, protocol: Protocol, host_port: u16) -> impl Iterator<Item = &PublishedPort> {
+        self.own.get((protocol, host_port)).copied()
     }
 
     fn has(&self, wanted: &PublishedPort) -> bool {
-        self.published().iter().any(|port| port.overlaps(wanted))
+        self.published(wanted.protocol, wanted.host_port).any(|port| port.overlaps(wanted))
     }
 
     /// Checks that no other container has published or reserved a conflicting port.
     fn check_others(&self, wanted: &PublishedPort) -> Result<(), BindError> {
-        let holder = self.state.port_holder(&self.container, wanted).map(|holder| holder.name.clone());
+        let holder = self.others.of(wanted).map(|holder| holder.name.clone());
         let holder =
             holder.or_else(|| self.daemon.host_ports.published.reserved_for(&self.container, wanted));
         let Some(container) = holder else { return Ok(()) };
@@ -163,11 +167,18 @@ pub async fn reserve(
     Publisher { container, name, runtime }: Publisher,
     requests: Vec<PortRequest>,
 ) -> Result<Reserved, Error> {
+    if requests.is_empty() {
+        return Ok(daemon.host_ports.published.reserve(container, name, Vec::new(), Vec::new()));
+    }
+
     daemon
         .blocking(move |daemon| {
             let state = daemon.state();
-            let kept = kept(&container, runtime).filter(|_| !requests.is_empty());
-            let claim = Claim { daemon, state: &state, container, kept: kept.as_ref() };
+            let kept = kept(&container, runtime);
+            let own = PortIndex::of(state.container(&container).into_iter().flat_map(|found| &found.ports));
+            let others = state.port_holders(&container);
+            let mut claim =
+                Claim { daemon, container, own, others, found: BTreeSet::new(), kept: kept.as_ref() };
             let mut sockets: Vec<BoundPort> = Vec::new();
             let mut elsewhere: Vec<PublishedPort> = Vec::new();
             let seen = daemon.snapshot();
@@ -175,7 +186,9 @@ pub async fn reserve(
             for request in &requests {
                 check_nodes(seen.view(), request)?;
                 if let Some(range) = request.host_ports.filter(|_| !seen.view().is_among(&request.nodes)) {
-                    if let Some(conflict) = own_conflict(claim.published(), request, range.first) {
+                    if let Some(conflict) =
+                        own_conflict(claim.published(request.protocol, range.first), request, range.first)
+                    {
                         return Err(error(conflict.kind(), conflict.to_string()));
                     }
                     for port in WILDCARDS.map(|ip| request.published_at(ip, range.first)) {
@@ -185,14 +198,20 @@ pub async fn reserve(
                     continue;
                 }
 
-                let own = sockets.iter().map(|bound| &bound.port).chain(claim.published());
+                let own = sockets.iter().map(|bound| &bound.port);
                 let host_ip = request.host_ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
                 let found = find(request, &claim).map_err(|error| match error {
-                    BindError::InUse { port, .. } => own_conflict(own, request, port)
-                        .unwrap_or_else(|| error.named(request.protocol, host_ip)),
+                    BindError::InUse { port, .. } => {
+                        own_conflict(own.chain(claim.published(request.protocol, port)), request, port)
+                            .unwrap_or_else(|| error.named(request.protocol, host_ip))
+                    }
                     error => error,
                 });
-                sockets.extend(found.map_err(|e| error(e.kind(), e.to_string()))?);
+                let found = found.map_err(|e| error(e.kind(), e.to_string()))?;
+                claim.found.extend(
+                    found.iter().map(|bound| (request.protocol, request.host_ip, bound.port.host_port)),
+                );
+                sockets.extend(found);
 
                 if sockets.len() > PUBLISHED_MAX {
                     return Err(error(ErrorKind::Invalid, Rejected::TooManyPorts(name).to_string()));
@@ -258,15 +277,20 @@ fn find(request: &PortRequest, claim: &Claim<'_>) -> Result<Vec<BoundPort>, Bind
         return found.unwrap_or(Err(BindError::NoneFree));
     };
 
-    let mut outcome = Err(BindError::RangeInUse(range));
-    for host_port in range.first..=range.last {
-        outcome = bind(request, host_port, claim);
-        if !matches!(&outcome, Err(error) if error.kind() == ErrorKind::Conflict) {
-            return outcome;
-        }
+    if range.first == range.last {
+        return bind(request, range.first, claim);
     }
 
-    if range.first == range.last { outcome } else { Err(BindError::RangeInUse(range)) }
+    // A failed bind waits for the workers, so do not try the ports that earlier requests have taken from the same range.
+    let is_untried =
+        |host_port: &u16| !claim.found.contains(&(request.protocol, request.host_ip, *host_port));
+    for host_port in (range.first..=range.last).filter(is_untried) {
+        match bind(request, host_port, claim) {
+            Err(error) if error.kind() == ErrorKind::Conflict => {}
+            outcome => return outcome,
+        }
+    }
+    Err(BindError::RangeInUse(range))
 }
 
 /// Binds `host_port` on the requested host address, or on the IPv4 and IPv6 wildcard addresses if the request has none. Port 0
@@ -449,8 +473,9 @@ pub fn unchecked_warning(daemon: &Daemon, id: &ContainerId) -> Option<String> {
     }
 
     let reserved = recorded.shared.lease(&target.id).and_then(|lease| lease.service.as_ref());
-    let is_reserved = |port: &PublishedPort| reserved.is_some_and(|service| service.ports.contains(port));
-    let port = of_cluster(&container.ports).into_iter().find(|port| !is_reserved(port))?;
+    let reserved: BTreeSet<&PublishedPort> =
+        reserved.into_iter().flat_map(|service| &service.ports).collect();
+    let port = of_cluster(&container.ports).into_iter().find(|port| !reserved.contains(port))?;
 
     Some(format!(
         "{}: cannot check whether port {}/{} is free on the other nodes, because there is no quorum: run `vswitchctl doctor` when \
@@ -484,10 +509,6 @@ fn open_all(daemon: &Daemon, container: ContainerId, to: PortId, ports: &[Publis
     let name = name.or_else(|| Some(&far()?.0.container_name)).map(Name::to_string).unwrap_or_default();
     let kept = kept(&container, found.and_then(|container| container.kind.runtime()));
 
-    let mut known = daemon.host_ports.published.take_reserved(&container);
-    let own = before.as_ref().map_or(&[][..], |open| &open.sockets);
-    known.extend_from_slice(own);
-
     let is_remote = to.is_remote();
     let mut withheld = None;
     if is_remote {
@@ -495,19 +516,25 @@ fn open_all(daemon: &Daemon, container: ContainerId, to: PortId, ports: &[Publis
         withheld = docker_user::refusal(daemon);
     }
 
+    let refusal = |port: &PublishedPort| {
+        if is_remote { remote::blocked_reason(daemon, port).or_else(|| withheld.clone()) } else { None }
+    };
+    let refusals: Vec<Option<String>> = ports.iter().map(refusal).collect();
+    let allowed = ports.iter().zip(&refusals).filter(|(_, refusal)| refusal.is_none()).map(|(port, _)| port);
+    let own = before.as_ref().map_or(&[][..], |open| &open.sockets);
+    let known = take_bound(daemon, container, own, allowed);
+
     let mut problem = None;
     let mut sockets = Vec::with_capacity(ports.len());
-    for port in ports {
-        if is_remote && let Some(reason) = remote::blocked_reason(daemon, port).or(withheld.clone()) {
+    for (port, refusal) in ports.iter().zip(&refusals) {
+        if let Some(reason) = refusal {
             problem.get_or_insert_with(|| {
                 format!("{name} is not reachable at {}: {reason}{OPT_OUT}", port.host())
             });
             continue;
         }
 
-        let is_for_port = |bound: &BoundPort| bound.port == *port;
-        let unused = if own.iter().any(is_for_port) { None } else { take_unused(daemon, container, port) };
-        let bound = match unused.or_else(|| known.iter().find(|bound| is_for_port(bound)).cloned()) {
+        let bound = match known.get(port).cloned() {
             Some(bound) => Ok(bound),
             None => open(daemon, port, kept.as_ref())
                 .map(|socket| BoundPort { port: port.clone(), socket: Arc::new(socket) }),
@@ -526,9 +553,9 @@ fn open_all(daemon: &Daemon, container: ContainerId, to: PortId, ports: &[Publis
 
     let mut is_given = false;
     if let Some(before) = before {
-        let ports =
-            |sockets: &[BoundPort]| sockets.iter().map(|bound| bound.port.clone()).collect::<Vec<_>>();
-        is_given = before.is_given && before.to == to && ports(&before.sockets) == ports(&sockets);
+        let is_same =
+            before.sockets.iter().map(|bound| &bound.port).eq(sockets.iter().map(|bound| &bound.port));
+        is_given = before.is_given && before.to == to && is_same;
         if before.to != to {
             // The previous switch port may already have been removed.
             let _ = daemon.dataplane.publish_ports(before.to, Vec::new());
@@ -549,13 +576,32 @@ fn open_all(daemon: &Daemon, container: ContainerId, to: PortId, ports: &[Publis
     Open { to, sockets, is_given, problem }
 }
 
-/// Takes a socket that is already bound to a port and may have waiting clients: the container's socket from the previous daemon, or a
-/// spare.
-fn take_unused(daemon: &Daemon, container: ContainerId, port: &PublishedPort) -> Option<BoundPort> {
-    match handover::take_socket(container, port) {
-        Some(socket) => Some(BoundPort { port: port.clone(), socket: Arc::new(socket) }),
-        None => spare::take(daemon, port),
+/// Returns the sockets that are already bound to a container's ports. `own` are those that it has open. For its other ports, a socket
+/// that may have waiting clients is preferred to a reserved one: first its socket from the previous daemon, and then a spare.
+fn take_bound<'a>(
+    daemon: &Daemon,
+    container: ContainerId,
+    own: &[BoundPort],
+    ports: impl Iterator<Item = &'a PublishedPort>,
+) -> BTreeMap<PublishedPort, BoundPort> {
+    let open: BTreeSet<&PublishedPort> = own.iter().map(|bound| &bound.port).collect();
+    let mut sockets = Vec::new();
+    let mut missing = Vec::new();
+    for port in ports.filter(|port| !open.contains(port)) {
+        match handover::take_socket(container, port) {
+            Some(socket) => sockets.push(BoundPort { port: port.clone(), socket: Arc::new(socket) }),
+            None => missing.push(port),
+        }
     }
+    sockets.extend(spare::take(daemon, &missing));
+    sockets.extend(daemon.host_ports.published.take_reserved(&container));
+    sockets.extend_from_slice(own);
+
+    let mut bound = BTreeMap::new();
+    for socket in sockets {
+        bound.entry(socket.port.clone()).or_insert(socket);
+    }
+    bound
 }
 
 /// Returns whether the clients that arrived during a restart must stay in their sockets, because the switch port `to` has no device

@@ -4,11 +4,13 @@
 //! of them. A port therefore stays bound while it moves to another interface of its container.
 
 use std::collections::{BTreeSet, HashMap};
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
 use vswitch_gateway::Listener;
 use vswitch_proto::command::{Protocol, PublishMode, PublishedPort};
 use vswitch_proto::id::{ContainerId, Name, PortId};
+use vswitch_state::PortIndex;
 use vswitch_sys::lock;
 
 #[derive(Debug, Clone)]
@@ -37,8 +39,16 @@ pub struct Published {
 #[derive(Debug, Default)]
 struct Sockets {
     open: HashMap<ContainerId, Open>,
+    /// Number of sockets in `open` for each protocol, mode and host address.
+    counts: HashMap<SocketKey, usize>,
     /// Sockets that were bound for changes which are not committed yet.
-    reserved: HashMap<ContainerId, (Name, Vec<BoundPort>)>,
+    reserved: HashMap<ContainerId, (Name, PortIndex<BoundPort>)>,
+}
+
+type SocketKey = (Protocol, PublishMode, SocketAddr);
+
+fn socket_key(port: &PublishedPort) -> SocketKey {
+    (port.protocol, port.mode, port.host())
 }
 
 /// Guard for host ports that were bound for a container before its change is committed. Dropping the guard closes any sockets
@@ -73,12 +83,17 @@ impl Published {
         elsewhere: Vec<PublishedPort>,
     ) -> Reserved {
         let ports = sockets.iter().map(|bound| bound.port.clone()).chain(elsewhere).collect();
+        let sockets = sockets.into_iter().map(|bound| (bound.port.host_key(), bound)).collect();
         lock(&self.sockets).reserved.insert(container, (name, sockets));
         Reserved { published: Arc::clone(self), container, ports }
     }
 
     pub fn take_reserved(&self, container: &ContainerId) -> Vec<BoundPort> {
-        lock(&self.sockets).reserved.remove(container).map(|(_, sockets)| sockets).unwrap_or_default()
+        lock(&self.sockets)
+            .reserved
+            .remove(container)
+            .map(|(_, sockets)| sockets.into_items().collect())
+            .unwrap_or_default()
     }
 
     /// Returns the name of another container that has reserved a port which conflicts with `wanted`.
@@ -87,8 +102,8 @@ impl Published {
         let mut others = sockets.reserved.iter().filter(|(id, _)| *id != container).map(|(_, other)| other);
         let is_shared =
             |port: &PublishedPort| [port.mode, wanted.mode] == [PublishMode::Cluster, PublishMode::Cluster];
-        let needs = |sockets: &Vec<BoundPort>| {
-            sockets.iter().any(|bound| bound.port.overlaps(wanted) && !is_shared(&bound.port))
+        let needs = |sockets: &PortIndex<BoundPort>| {
+            sockets.get(wanted.host_key()).any(|bound| bound.port.overlaps(wanted) && !is_shared(&bound.port))
         };
         others.find(|(_, sockets)| needs(sockets)).map(|(name, _)| name.clone())
     }
@@ -107,9 +122,21 @@ impl Published {
     /// Replaces a container's sockets, or closes them if `open` is `None`.
     pub fn set_open(&self, container: ContainerId, open: Option<Open>) {
         let mut sockets = lock(&self.sockets);
-        match open {
-            Some(open) => drop(sockets.open.insert(container, open)),
-            None => drop(sockets.open.remove(&container)),
+        for bound in open.iter().flat_map(|open| &open.sockets) {
+            *sockets.counts.entry(socket_key(&bound.port)).or_default() += 1;
+        }
+
+        let before = match open {
+            Some(open) => sockets.open.insert(container, open),
+            None => sockets.open.remove(&container),
+        };
+        for bound in before.iter().flat_map(|open| &open.sockets) {
+            let key = socket_key(&bound.port);
+            let count = sockets.counts.get_mut(&key).expect("each open socket is counted");
+            *count -= 1;
+            if *count == 0 {
+                sockets.counts.remove(&key);
+            }
         }
     }
 
@@ -125,12 +152,7 @@ impl Published {
 
     /// Whether a container has a socket with the protocol, mode and host address of `port`.
     pub fn has_socket_like(&self, port: &PublishedPort) -> bool {
-        let key = |port: &PublishedPort| (port.protocol, port.mode, port.host());
-        lock(&self.sockets)
-            .open
-            .values()
-            .flat_map(|open| &open.sockets)
-            .any(|bound| key(&bound.port) == key(port))
+        lock(&self.sockets).counts.contains_key(&socket_key(port))
     }
 
     /// Returns the containers that have UDP sockets, each with the switch port that the sockets forward to.
@@ -142,6 +164,11 @@ impl Published {
 
     pub fn leading_to(&self, port: PortId) -> Option<Open> {
         lock(&self.sockets).open.values().find(|open| open.to == port).cloned()
+    }
+
+    /// Returns the reason why a container's port could not be opened, if its sockets forward to `to`.
+    pub fn problem(&self, container: &ContainerId, to: PortId) -> Option<String> {
+        lock(&self.sockets).open.get(container).filter(|open| open.to == to)?.problem.clone()
     }
 
     /// Returns the reasons why published ports could not be opened, sorted alphabetically, each with its container.

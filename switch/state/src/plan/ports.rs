@@ -1,8 +1,10 @@
 //! Plans the published ports of containers and selects the interfaces that they forward to.
 
-use std::collections::BTreeSet;
+use std::cell::OnceCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 
-use vswitch_proto::command::{PublishMode, PublishedPort};
+use vswitch_proto::command::{Protocol, PublishMode, PublishedPort};
 use vswitch_proto::id::ContainerId;
 
 use super::Action;
@@ -18,8 +20,10 @@ pub(super) fn changes(
 ) -> (Vec<Action>, Vec<Action>) {
     let mut unpublications = Vec::new();
     let mut publications = Vec::new();
+    let old_ports = Publications::new(old);
+    let new_ports = Publications::new(new);
     for container in affected_containers(old, new, rewired) {
-        match (publication(old, &container), publication(new, &container)) {
+        match (old_ports.of(&container), new_ports.of(&container)) {
             (Some(_), None) => unpublications.push(Action::Unpublish { container }),
             (before, Some(after)) if before.as_ref() != Some(&after) => publications.push(after),
             _ => {}
@@ -60,47 +64,69 @@ fn far_services(view: View<'_>) -> impl Iterator<Item = (&Lease, &Service)> {
     view.shared.services().filter(move |(lease, _)| lease.node != view.me)
 }
 
-/// Returns the action that makes this node listen on the cluster-wide published ports of a container on another node. If that
-/// container cannot serve, the ports that another replica can serve are left out.
-fn far_publication(view: View<'_>, id: &ContainerId) -> Option<Action> {
-    // A node that is not a member has no tunnels.
-    view.shared.node(view.me)?;
-    let (lease, service) = far_services(view).find(|(lease, _)| lease.container == *id)?;
-
-    let mut ports = meant_for_me(view, &service.ports);
-    if !view.can_serve(lease) {
-        let served = view.served_ports();
-        ports.retain(|port| !served.contains(&(port.protocol, port.host())));
-    }
-
-    if ports.is_empty() {
-        return None;
-    }
-    Some(Action::Publish { container: *id, endpoint: lease.endpoint, port: service.port(), ports })
-}
-
 fn meant_for_me(view: View<'_>, ports: &[PublishedPort]) -> Vec<PublishedPort> {
     ports.iter().filter(|port| view.is_among(&port.nodes)).cloned().collect()
 }
 
-/// Returns the action that opens a container's published ports, if it has such ports and a suitable interface.
-pub(super) fn publication(view: View<'_>, id: &ContainerId) -> Option<Action> {
-    let Some(container) = view.local.container(id) else { return far_publication(view, id) };
-    if container.ports.is_empty() {
-        return None;
+/// Plans the published ports of any number of containers. What they have in common is computed at most once.
+pub(super) struct Publications<'a> {
+    view: View<'a>,
+    far: OnceCell<BTreeMap<ContainerId, (&'a Lease, &'a Service)>>,
+    served: OnceCell<BTreeSet<(Protocol, SocketAddr)>>,
+}
+
+impl<'a> Publications<'a> {
+    pub(super) fn new(view: View<'a>) -> Publications<'a> {
+        Publications { view, far: OnceCell::new(), served: OnceCell::new() }
     }
 
-    let (endpoint, interface) = view.port_target(container, PublishMode::Host)?;
-    let ports = meant_for_me(view, &container.ports);
-    if ports.is_empty() {
-        return None;
+    /// Returns the action that opens a container's published ports, if it has such ports and a suitable interface.
+    pub(super) fn of(&self, id: &ContainerId) -> Option<Action> {
+        let view = self.view;
+        let Some(container) = view.local.container(id) else { return self.of_far(id) };
+        if container.ports.is_empty() {
+            return None;
+        }
+
+        let (endpoint, interface) = view.port_target(container, PublishMode::Host)?;
+        let ports = meant_for_me(view, &container.ports);
+        if ports.is_empty() {
+            return None;
+        }
+        Some(Action::Publish { container: *id, endpoint: endpoint.id, port: interface.port, ports })
     }
-    Some(Action::Publish { container: *id, endpoint: endpoint.id, port: interface.port, ports })
+
+    /// Returns the action that makes this node listen on the cluster-wide published ports of a container on another node. If that
+    /// container cannot serve, the ports that another replica can serve are left out.
+    fn of_far(&self, id: &ContainerId) -> Option<Action> {
+        let view = self.view;
+        // A node that is not a member has no tunnels.
+        view.shared.node(view.me)?;
+        let far = self.far.get_or_init(|| {
+            let mut far = BTreeMap::new();
+            for (lease, service) in far_services(view) {
+                far.entry(lease.container).or_insert((lease, service));
+            }
+            far
+        });
+        let (lease, service) = far.get(id)?;
+
+        let mut ports = meant_for_me(view, &service.ports);
+        if !view.can_serve(lease) {
+            let served = self.served.get_or_init(|| view.served_ports());
+            ports.retain(|port| !served.contains(&(port.protocol, port.host())));
+        }
+
+        if ports.is_empty() {
+            return None;
+        }
+        Some(Action::Publish { container: *id, endpoint: lease.endpoint, port: service.port(), ports })
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use vswitch_proto::command::{Command, Protocol};
+    use vswitch_proto::command::Command;
 
     use super::super::{Settings, actions};
     use super::*;

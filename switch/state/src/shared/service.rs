@@ -9,7 +9,7 @@ use std::sync::Arc;
 use vswitch_proto::command::{PublishMode, PublishedPort};
 use vswitch_proto::id::{EndpointId, NodeId, PortId};
 
-use super::super::PUBLISHED_MAX;
+use super::super::{PUBLISHED_MAX, PortIndex};
 use super::{Lease, Rejected, Shared, SharedApplied};
 
 /// The cluster-wide published ports of one container, stored in its address lease.
@@ -48,18 +48,20 @@ impl Shared {
             return Err(Rejected::TooManyPorts(lease.container_name.clone()));
         }
 
+        let numbered = ports.iter().enumerate();
+        let wanted: PortIndex<usize> = numbered.map(|(at, port)| (port.host_key(), at)).collect();
         for (other, service) in self.services().filter(|(other, _)| other.endpoint != *endpoint) {
-            for wanted in ports {
-                let is_taken = service
-                    .ports
-                    .iter()
-                    .any(|port| port.overlaps(wanted) && !serve_together(lease, other, port, wanted));
-                if is_taken {
-                    return Err(Rejected::PortPublished {
-                        port: wanted.host_port,
-                        holder: self.holder(other),
-                    });
-                }
+            let taken = service.ports.iter().flat_map(|port| {
+                let conflicts = move |at: &&usize| {
+                    port.overlaps(&ports[**at]) && !serve_together(lease, other, port, &ports[**at])
+                };
+                wanted.get(port.host_key()).filter(conflicts)
+            });
+            if let Some(first) = taken.min() {
+                return Err(Rejected::PortPublished {
+                    port: ports[*first].host_port,
+                    holder: self.holder(other),
+                });
             }
         }
 
@@ -127,6 +129,13 @@ mod tests {
             assert!(refused.contains(" on node host"), "{refused}");
         }
         assert!(matches!(fleet.apply(two, publish(web, &[])), Err(Rejected::LeaseOfAnother(_))));
+
+        fleet.apply(one, publish(web, &[port(80, 8080), port(81, 8081), port(82, 8082)])).unwrap();
+        let refused = fleet.apply(two, publish(twin, &[port(80, 8080), port(82, 1), port(81, 1)]));
+        assert!(
+            matches!(refused, Err(Rejected::PortPublished { port: 82, .. })),
+            "the first in the request is named"
+        );
 
         let numbers = |fleet: &Fleet| {
             let mut numbers: Vec<u32> = fleet.shared.services().map(|(_, service)| service.number).collect();

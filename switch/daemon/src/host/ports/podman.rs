@@ -8,6 +8,7 @@
 //! Duplicates of a socket share its flags, and Podman sets its sockets to blocking mode until it has started conmon. The daemon
 //! therefore waits for conmon.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
@@ -65,7 +66,7 @@ pub struct PodmanSockets {
     pub process: Option<i32>,
     /// Duplicates of the sockets that conmon, Podman's monitor process for the container, has open. If the container has not
     /// started yet, the sockets come from all Podman processes instead.
-    sockets: Vec<Listener>,
+    sockets: BTreeMap<(Protocol, SocketAddr), Listener>,
 }
 
 #[derive(Debug)]
@@ -121,23 +122,24 @@ impl PodmanSockets {
             None => process.name == "podman" && is_trusted(&process.directory),
         });
         // A process that has just exited has no sockets.
-        let sockets = keepers.flat_map(|process| sockets_of(process).unwrap_or_default()).collect();
+        let sockets = keepers.flat_map(|process| sockets_of(process).unwrap_or_default());
 
-        PodmanSockets { process: running.map(|(_, first)| first), sockets }
+        PodmanSockets::new(running.map(|(_, first)| first), sockets)
+    }
+
+    fn new(process: Option<i32>, found: impl IntoIterator<Item = Listener>) -> PodmanSockets {
+        let mut sockets = BTreeMap::new();
+        for socket in found {
+            let Ok(address) = super::address_of(&socket) else { continue };
+            let protocol = if matches!(socket, Listener::Tcp(_)) { Protocol::Tcp } else { Protocol::Udp };
+            sockets.entry((protocol, address)).or_insert(socket);
+        }
+        PodmanSockets { process, sockets }
     }
 
     /// Duplicates the socket for a published port, and starts listening on it if it is a TCP socket.
     pub fn socket(&self, port: &PublishedPort) -> Option<Listener> {
-        let at = |wanted: SocketAddr| {
-            self.sockets.iter().find(|socket| match socket {
-                Listener::Tcp(listener) => {
-                    port.protocol == Protocol::Tcp && listener.local_addr().is_ok_and(|at| at == wanted)
-                }
-                Listener::Udp(socket) => {
-                    port.protocol == Protocol::Udp && socket.local_addr().is_ok_and(|at| at == wanted)
-                }
-            })
-        };
+        let at = |wanted: SocketAddr| self.sockets.get(&(port.protocol, wanted));
 
         let all = SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port.host_port);
         let for_both =
@@ -234,7 +236,7 @@ mod tests {
         vswitch_needs::Need::Ipv6.require();
         let [(_tcp, tcp_port), (_udp, udp_port)] = [SockType::Stream, SockType::Datagram].map(reserve);
         let me = Process::read(format!("/proc/{}", std::process::id()).into()).unwrap();
-        let kept = PodmanSockets { process: None, sockets: sockets_of(&me).unwrap() };
+        let kept = PodmanSockets::new(None, sockets_of(&me).unwrap());
         for ip in ["0.0.0.0", "::"].map(|ip| ip.parse::<IpAddr>().unwrap()) {
             let found = kept.socket(&port(Protocol::Tcp, SocketAddr::new(ip, tcp_port)));
             let Some(Listener::Tcp(listener)) = found else { panic!("{ip}: {found:?}") };
@@ -249,7 +251,7 @@ mod tests {
         let one = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), tcp_port);
         assert!(kept.socket(&port(Protocol::Tcp, one)).is_none());
         let client = TcpStream::connect(one).unwrap();
-        let kept = PodmanSockets { process: None, sockets: sockets_of(&me).unwrap() };
+        let kept = PodmanSockets::new(None, sockets_of(&me).unwrap());
         assert!(kept.socket(&port(Protocol::Tcp, client.local_addr().unwrap())).is_none());
     }
 
@@ -261,7 +263,7 @@ mod tests {
         let me = Process::read(format!("/proc/{}", std::process::id()).into()).unwrap();
         assert!(is_trusted(&me.directory));
         let sockets = sockets_of(&me).unwrap();
-        let kept = PodmanSockets { process: None, sockets };
+        let kept = PodmanSockets::new(None, sockets);
         assert!(matches!(kept.socket(&port(Protocol::Tcp, tcp)), Some(Listener::Tcp(_))));
         assert!(matches!(kept.socket(&port(Protocol::Udp, udp)), Some(Listener::Udp(_))));
         assert!(kept.socket(&port(Protocol::Udp, tcp)).is_none());

@@ -1,5 +1,6 @@
 //! Finds the program that is using a port on this host.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -16,13 +17,14 @@ const UNCONNECTED: &str = "07";
 pub fn port_user(protocol: Protocol, at: SocketAddr) -> Option<String> {
     let table = socket_table(protocol);
     let inode = table.lines().find_map(|line| inode_of(line, protocol, at))?;
-    Some(match socket_owner(inode)? {
+    Some(match socket_owners([inode].into()).remove(inode)? {
         Owner::Daemon => "vswitchd itself".into(),
         Owner::Other(process) => process,
     })
 }
 
 /// The process that has a socket open.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Owner {
     Daemon,
     /// Another process, described by its ID and name.
@@ -44,20 +46,33 @@ pub fn listeners(protocol: Protocol) -> Vec<(u16, String)> {
     sockets.map(|(local, _, inode)| (local.port(), inode.to_owned())).collect()
 }
 
-/// Finds a socket's process by scanning all processes that vswitchd may inspect.
-pub fn socket_owner(inode: &str) -> Option<Owner> {
-    let link = format!("socket:[{inode}]");
-    let processes = fs::read_dir("/proc").ok()?.flatten();
-    let mut processes = processes.filter_map(|entry| {
-        let pid: u32 = entry.file_name().to_str()?.parse().ok()?;
-        Some((pid, entry.path()))
-    });
-    let (pid, directory) = processes.find(|(_, directory)| has_open(directory, &link))?;
+/// Finds the processes of the sockets with these inodes, in one scan of the processes that vswitchd may inspect. The scan ends when
+/// all are found.
+pub fn socket_owners(mut inodes: BTreeSet<&str>) -> BTreeMap<&str, Owner> {
+    let mut owners = BTreeMap::new();
+    for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
+        if inodes.is_empty() {
+            break;
+        }
+        let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
+
+        let directory = entry.path();
+        let found: Vec<&str> =
+            open_sockets(&directory).filter_map(|inode| inodes.take(inode.as_str())).collect();
+        if !found.is_empty() {
+            let owner = owner(pid, &directory);
+            owners.extend(found.into_iter().map(|inode| (inode, owner.clone())));
+        }
+    }
+    owners
+}
+
+fn owner(pid: u32, directory: &Path) -> Owner {
     if pid == std::process::id() {
-        return Some(Owner::Daemon);
+        return Owner::Daemon;
     }
     let name = fs::read(directory.join("comm")).unwrap_or_default();
-    Some(Owner::Other(format!("process {pid} ({})", String::from_utf8_lossy(name.trim_ascii_end()))))
+    Owner::Other(format!("process {pid} ({})", String::from_utf8_lossy(name.trim_ascii_end())))
 }
 
 /// Returns the local address, state and inode from a line of `/proc/net/tcp` or `/proc/net/udp` (proc_pid_net(5)).
@@ -89,10 +104,13 @@ fn parse_ip(text: &str) -> Option<IpAddr> {
     Some(IpAddr::from(bytes))
 }
 
-/// Returns whether one of a process's file descriptors is a symbolic link to `link`.
-fn has_open(process: &Path, link: &str) -> bool {
+/// Returns the inodes of the sockets that a process has open.
+fn open_sockets(process: &Path) -> impl Iterator<Item = String> {
     let descriptors = fs::read_dir(process.join("fd")).into_iter().flatten().flatten();
-    descriptors.into_iter().any(|entry| fs::read_link(entry.path()).is_ok_and(|to| to.as_os_str() == link))
+    descriptors.filter_map(|entry| {
+        let link = fs::read_link(entry.path()).ok()?;
+        Some(link.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.to_owned())
+    })
 }
 
 #[cfg(test)]
@@ -115,6 +133,16 @@ mod tests {
             drop(socket);
             assert_eq!(port_user(Protocol::Udp, at), None);
         }
+    }
+
+    #[test]
+    fn one_scan_finds_the_owners_of_all_sockets() {
+        let sockets: Vec<TcpListener> = (0..100).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
+        let inode = |socket| nix::sys::stat::fstat(socket).unwrap().st_ino.to_string();
+        let inodes: Vec<String> = sockets.iter().map(inode).collect();
+
+        let owners = socket_owners(inodes.iter().map(String::as_str).chain(["0"]).collect());
+        assert_eq!(owners, inodes.iter().map(|inode| (inode.as_str(), Owner::Daemon)).collect());
     }
 
     #[test]

@@ -1,14 +1,15 @@
 //! Keeps containers on other nodes from taking the ports of this host's own programs, by [blocking](crate::shared::blocked_ports)
 //! those ports.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::Ipv4Addr;
 
 use vswitch_proto::api::{Error, ErrorKind, PUBLISHED_MAX};
 use vswitch_proto::command::{Protocol, PublishMode, PublishedPort};
+use vswitch_state::PortIndex;
 
-use super::process::{Owner, listeners, socket_owner};
+use super::process::{Owner, listeners, socket_owners};
 use super::{UNKNOWN, open};
 use crate::host::docker_user;
 use crate::shared::waits::Wanted;
@@ -18,21 +19,13 @@ use crate::shared::{Daemon, error};
 /// program, because one that sets `SO_REUSEPORT` would share its clients with the container.
 pub fn block_used(daemon: &Daemon, ports: &[PublishedPort]) {
     let already_open = daemon.host_ports.published.cluster_ports();
-    let mut sockets = BTreeMap::new();
-    for port in ports {
-        let protocol = port.protocol;
-        let number = port.host_port;
-        if already_open.contains(&(protocol, number))
-            || daemon.host_ports.blocked.holder(protocol, number).is_some()
-        {
-            continue;
-        }
-
-        if let Some(holder) =
-            find_holder(daemon, port, sockets.entry(protocol).or_insert_with(|| listeners(protocol)))
-        {
-            daemon.host_ports.blocked.block(protocol, number, holder);
-        }
+    let is_unchecked = |port: &&PublishedPort| {
+        !already_open.contains(&port.host_key())
+            && daemon.host_ports.blocked.holder(port.protocol, port.host_port).is_none()
+    };
+    let unchecked: Vec<&PublishedPort> = ports.iter().filter(is_unchecked).collect();
+    for ((protocol, number), holder) in find_holders(daemon, &unchecked) {
+        daemon.host_ports.blocked.block(protocol, number, holder);
     }
 
     if let Err(error) = daemon.host_ports.blocked.save() {
@@ -40,22 +33,42 @@ pub fn block_used(daemon: &Daemon, ports: &[PublishedPort]) {
     }
 }
 
-/// Describes the program or local container that has a port, given the [`listeners`] of its protocol.
-fn find_holder(daemon: &Daemon, port: &PublishedPort, listeners: &[(u16, String)]) -> Option<String> {
-    let state = daemon.state();
-    let needs = |own: &PublishedPort| own.mode == PublishMode::Host && own.overlaps(port);
-    if let Some(container) = state.containers().find(|container| container.ports.iter().any(needs)) {
-        return Some(format!("container {}", container.name));
+/// Describes the program or local container that has each of these ports, by protocol and number. Free ports are left out.
+fn find_holders(daemon: &Daemon, ports: &[&PublishedPort]) -> BTreeMap<(Protocol, u16), String> {
+    let mut holders = BTreeMap::new();
+    if ports.is_empty() {
+        return holders;
     }
-    let is_in_use = || open(daemon, port, None).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse);
-    listeners.iter().filter(|(number, _)| *number == port.host_port).find_map(
-        |(_, inode)| match socket_owner(inode) {
-            Some(Owner::Other(process)) => Some(process),
-            Some(Owner::Daemon) => None,
+
+    let wanted = PortIndex::of(ports.iter().copied());
+    for container in daemon.state().containers() {
+        for own in container.ports.iter().filter(|own| own.mode == PublishMode::Host) {
+            if wanted.get(own.host_key()).any(|port| own.overlaps(port)) {
+                holders.entry(own.host_key()).or_insert_with(|| format!("container {}", container.name));
+            }
+        }
+    }
+
+    let mut sockets = Vec::new();
+    for protocol in ports.iter().map(|port| port.protocol).collect::<BTreeSet<_>>() {
+        sockets.extend(listeners(protocol).into_iter().map(|(number, inode)| ((protocol, number), inode)));
+    }
+    sockets.retain(|(key, _)| wanted.get(*key).next().is_some() && !holders.contains_key(key));
+
+    let owners = socket_owners(sockets.iter().map(|(_, inode)| inode.as_str()).collect());
+    let is_in_use = |port: &&PublishedPort| {
+        open(daemon, port, None).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
+    };
+    for (key, inode) in &sockets {
+        let holder = match owners.get(inode.as_str()) {
+            Some(Owner::Other(process)) => process.as_str(),
             // The socket may be one of the previous daemon, which the kernel has not closed yet. Such a socket can be shared.
-            None => is_in_use().then(|| UNKNOWN.to_owned()),
-        },
-    )
+            None if wanted.get(*key).any(is_in_use) => UNKNOWN,
+            Some(Owner::Daemon) | None => continue,
+        };
+        holders.entry(*key).or_insert_with(|| holder.to_owned());
+    }
+    holders
 }
 
 /// Returns the reason why this node does not open a port, if the port is blocked.
@@ -105,7 +118,7 @@ pub fn retry(daemon: &Daemon, protocol: Protocol, number: u16) -> Result<(), Err
         return Err(error(ErrorKind::NotFound, message));
     };
 
-    if let Some(holder) = find_holder(daemon, &cluster_port(protocol, number), &listeners(protocol)) {
+    if let Some((_, holder)) = find_holders(daemon, &[&cluster_port(protocol, number)]).pop_first() {
         let message = format!("port {number}/{protocol} is still in use by {holder}: stop it first");
         return Err(error(ErrorKind::Conflict, message));
     }

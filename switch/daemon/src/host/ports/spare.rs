@@ -3,6 +3,8 @@
 //! Closing the socket would reset the clients in its backlog, and those that are in the middle of their handshake. The gateway
 //! passes the clients of such a *spare* socket to the remaining replicas, until a new replica takes the socket over.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use vswitch_gateway::{Publication, SPARE_PORT};
@@ -23,11 +25,10 @@ pub(super) fn is_shareable(port: &PublishedPort) -> bool {
 pub(super) fn set_open(daemon: &Daemon, container: ContainerId, open: Option<Open>) {
     let mut spares = lock(&daemon.host_ports.published.spares);
     let kept = open.as_ref().map_or(&[][..], |open| &open.sockets);
+    let kept: BTreeSet<_> = kept.iter().map(|new| Arc::as_ptr(&new.socket)).collect();
     let mut released =
         daemon.host_ports.published.open(&container).map(|open| open.sockets).unwrap_or_default();
-    released.retain(|old| {
-        is_shareable(&old.port) && kept.iter().all(|new| !Arc::ptr_eq(&new.socket, &old.socket))
-    });
+    released.retain(|old| is_shareable(&old.port) && !kept.contains(&Arc::as_ptr(&old.socket)));
 
     daemon.host_ports.published.set_open(container, open);
     let is_served = |spare: &BoundPort| daemon.host_ports.published.has_socket_like(&spare.port);
@@ -41,13 +42,24 @@ pub(super) fn set_open(daemon: &Daemon, container: ContainerId, open: Option<Ope
     }
 }
 
-/// Takes a spare socket for a new replica.
-pub(super) fn take(daemon: &Daemon, port: &PublishedPort) -> Option<BoundPort> {
+/// Takes a spare socket for each port of a new replica that has one.
+pub(super) fn take(daemon: &Daemon, ports: &[&PublishedPort]) -> Vec<BoundPort> {
+    let shareable = ports.iter().filter(|port| is_shareable(port));
+    let mut wanted: BTreeMap<SocketAddr, &PublishedPort> =
+        shareable.map(|port| (port.host(), *port)).collect();
+
     let mut spares = lock(&daemon.host_ports.published.spares);
-    let at = spares.iter().position(|spare| is_shareable(port) && spare.port.host() == port.host())?;
-    let BoundPort { socket, .. } = spares.swap_remove(at);
-    hand_over(daemon, &spares);
-    Some(BoundPort { port: port.clone(), socket })
+    let mut taken = Vec::new();
+    spares.retain(|spare| {
+        let Some(port) = wanted.remove(&spare.port.host()) else { return true };
+        taken.push(BoundPort { port: port.clone(), socket: Arc::clone(&spare.socket) });
+        false
+    });
+
+    if !taken.is_empty() {
+        hand_over(daemon, &spares);
+    }
+    taken
 }
 
 /// Turns the previous daemon's unclaimed sockets into spares if their ports still have replicas, and closes the others.

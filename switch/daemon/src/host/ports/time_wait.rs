@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use nix::errno::Errno;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, SockaddrStorage, bind, socket};
 use vswitch_proto::command::{PortRequest, Protocol, PublishMode, Runtime};
-use vswitch_state::Container;
+use vswitch_state::{Container, PortIndex};
 use vswitch_sys::tcp::diag::{SocketDiag, TcpSocket, TcpState};
 
 use crate::shared::blocking;
@@ -50,16 +50,16 @@ fn is_in_use(address: &SocketAddr) -> bool {
 fn destroy_closed(mut addresses: Vec<SocketAddr>) -> io::Result<Vec<SocketAddr>> {
     addresses.retain(is_in_use);
     let diag = SocketDiag::open()?;
-    let sockets = diag.list()?;
+    let sockets = diag.list()?.into_iter().map(|socket| ((Protocol::Tcp, socket.local.port()), socket));
+    let sockets: PortIndex<TcpSocket> = sockets.collect();
+    let at = |address: SocketAddr| {
+        sockets.get((Protocol::Tcp, address.port())).filter(move |found| is_at(found, &address))
+    };
 
     // A port that has a listener belongs to another program, or to a container that was only disconnected.
-    addresses.retain(|address| {
-        !sockets.iter().any(|found| found.state == TcpState::LISTEN && is_at(found, address))
-    });
-    for closed in sockets.iter().filter(|found| is_finished(found)) {
-        if addresses.iter().any(|address| is_at(closed, address)) {
-            diag.destroy(closed)?;
-        }
+    addresses.retain(|address| !at(*address).any(|found| found.state == TcpState::LISTEN));
+    for closed in addresses.iter().flat_map(|address| at(*address)).filter(|found| is_finished(found)) {
+        diag.destroy(closed)?;
     }
     Ok(addresses)
 }
