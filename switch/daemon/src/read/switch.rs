@@ -1,5 +1,6 @@
 //! Ports, forwarding entries and counters of the switch.
 
+use std::collections::BTreeMap;
 use std::time::Instant;
 
 use vswitch_proto::api::{Error, FdbEntry, FdbKind, Port, PortCounters, Stats};
@@ -67,7 +68,7 @@ fn port(daemon: &Daemon, view: View<'_>, endpoint: &Endpoint, interface: &Interf
     };
 
     let socket_reason = socket_reasons::of_port(daemon, interface.port, network);
-    let unpublished = || daemon.host_ports.published.leading_to(interface.port).and_then(|open| open.problem);
+    let unpublished = || daemon.host_ports.published.problem(&container.id, interface.port);
     let sockets = container.kind.sockets();
     let device = sockets.map_or("tap", |sockets| sockets.protocol.name());
     let is_unplugged = sockets.is_some() && !vm::is_running(daemon, interface.port);
@@ -115,9 +116,16 @@ pub fn fdb_entries(daemon: &Daemon, network: Option<&str>) -> Result<Vec<FdbEntr
     let networks = view.networks().filter(|network| only.is_none_or(|vni| vni == network.vni));
     let mut entries: Vec<FdbEntry> = networks.flat_map(|network| registered(view, network)).collect();
 
-    let name_of = |vni: Vni| view.networks().find(|n| n.vni == vni).map(|n| n.name.clone());
+    let mut names: BTreeMap<Vni, &Name> = BTreeMap::new();
+    for network in view.networks() {
+        names.entry(network.vni).or_insert(&network.name);
+    }
+    let containers: BTreeMap<PortId, _> =
+        connected(view).map(|(endpoint, interface)| (interface.port, &endpoint.container)).collect();
+    let container_at = |port| Some(view.local.container(containers.get(&port)?)?.name.clone());
+
     for row in daemon.fdb.rows(only, Instant::now()) {
-        let Some(network) = name_of(row.vni) else { continue };
+        let Some(network) = names.get(&row.vni).copied().cloned() else { continue };
         let (port, vtep) = match row.location {
             Location::Port(port) => (Some(port), None),
             Location::Vtep(vtep) => (None, Some(vtep)),
@@ -127,7 +135,7 @@ pub fn fdb_entries(daemon: &Daemon, network: Option<&str>) -> Result<Vec<FdbEntr
             mac: row.mac,
             port,
             vtep,
-            container: port.and_then(|port| container_at(view, port)),
+            container: port.and_then(container_at),
             kind: if row.age.is_some() { FdbKind::Learned } else { FdbKind::Static },
             age_s: row.age.map(|age| age.as_secs()),
         });
@@ -212,11 +220,6 @@ fn with_fast(slow: PortCounters, fast: Counts) -> PortCounters {
 
 fn connected<'a>(view: View<'a>) -> impl Iterator<Item = (&'a Endpoint, &'a Interface)> {
     view.networks().flat_map(move |network| view.interfaces_in(&network.id))
-}
-
-fn container_at(view: View<'_>, port: PortId) -> Option<Name> {
-    let (endpoint, _) = connected(view).find(|(_, interface)| interface.port == port)?;
-    view.local.container(&endpoint.container).map(|c| c.name.clone())
 }
 
 /// Returns the forwarding entries of a network's registered endpoints on all nodes.
