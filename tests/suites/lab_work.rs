@@ -12,6 +12,7 @@ use vswitch_tests::wait::wait_until;
 use vswitch_tests::{Host, Lab};
 
 mod names;
+mod one_node;
 
 /// The topology file, in the home directory of the first user.
 const FILE: &str = "/tmp/own/x.clab.yml";

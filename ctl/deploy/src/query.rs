@@ -4,18 +4,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use serde::Serialize;
-use vswitch_cli::client::Client;
+use vswitch_cli::client::{Call, Client};
 use vswitch_cli::failure::{Failure, NOT_FOUND, warn};
 use vswitch_cli::interrupt::never;
-use vswitch_lab::HostName;
+use vswitch_lab::{HostName, Kind, labels};
+use vswitch_proto::api::{ContainerSummary, Version};
 use vswitch_proto::id::Name;
 use vswitch_proto::text::natural_key;
 
 use crate::coordinator::{Coordinator, check};
 use crate::directory::{hosts_of, hosts_of_all};
 use crate::discovery::{Discovery, NodeStatus, RESTARTED};
+use crate::engine::{Engine, Runtime};
 use crate::file::LabFile;
 use crate::hosts::{LocalHost, message_prefix};
+use crate::names::label;
 use crate::ownership::Claimant;
 
 /// Selects a lab by its name, its topology file or both. The default is the only topology file in the current directory.
@@ -47,16 +50,53 @@ pub struct SelectedLab {
 }
 
 impl SelectedLab {
-    pub fn of(here: &LocalHost, Selector { name, file, vars }: &Selector) -> Result<SelectedLab, Failure> {
+    pub fn of(here: &LocalHost, selector: &Selector) -> Result<SelectedLab, Failure> {
+        Ok(SelectedLab::read(&here.hello.name, selector)?.with_recorded_hosts(here))
+    }
+
+    /// Returns the lab with only the hosts that its topology file names. `here` is the name of this host.
+    fn read(here: &str, Selector { name, file, vars }: &Selector) -> Result<SelectedLab, Failure> {
         if let (Some(name), None) = (name, file) {
-            let hosts = hosts_of(&here.labs, name);
-            return Ok(SelectedLab { name: name.clone(), file: None, hosts, claimant: None });
+            return Ok(SelectedLab {
+                name: name.clone(),
+                file: None,
+                hosts: BTreeSet::new(),
+                claimant: None,
+            });
         }
         let file = LabFile::find(file.as_ref(), vars)?.with_name(name.clone());
-        let (lab, _) = file.read(&here.hello.name)?;
-        let hosts = hosts_of(&here.labs, &lab.name).into_iter().chain(lab.hosts()).collect();
+        let (lab, _) = file.read(here)?;
+        let hosts = lab.hosts();
         let claimant = Some(Claimant::of_file(&file.shown(), &lab));
         Ok(SelectedLab { name: lab.name, file: Some(file.shown()), hosts, claimant })
+    }
+
+    fn with_recorded_hosts(mut self, here: &LocalHost) -> SelectedLab {
+        self.hosts.extend(hosts_of(&here.labs, &self.name));
+        self
+    }
+
+    /// Finds a node on this host without listing the other nodes. Returns `None` if only a search of the whole lab can tell what the
+    /// name refers to, or why it may not be used.
+    async fn local_node(&self, client: &Client, node: &str) -> Result<Option<NodeStatus>, Failure> {
+        let mut found = containers_named(client, node).await?;
+        found.retain(|container| {
+            label(container, labels::LAB) == self.name.as_str() && label(container, labels::NODE) == node
+        });
+        let [container] = &found[..] else { return Ok(None) };
+
+        let kind = label(container, labels::KIND);
+        let is_of_other_file = self.file.as_ref().is_some_and(|file| file != label(container, labels::FILE));
+        if is_of_other_file || kind == Kind::ExtContainer.as_str() {
+            return Ok(None);
+        }
+
+        let status = if container.kind == "adopted" {
+            engine_node(container).await
+        } else {
+            Some(NodeStatus { container_id: container.id.clone(), ..NodeStatus::default() })
+        };
+        Ok(status.map(|status| NodeStatus { name: container.names.clone(), kind: kind.into(), ..status }))
     }
 
     /// Returns the lab's nodes on this host and on `hosts`. Fails if there are none.
@@ -89,6 +129,31 @@ impl SelectedLab {
             }
         }
     }
+}
+
+/// Lists the containers that have this name, and the lab nodes that do. vswitchd 1.0.0-rc.1 also lists all others.
+pub async fn containers_named(client: &Client, name: &str) -> Result<Vec<ContainerSummary>, Failure> {
+    client.fetch(Call::get(&["containers"]).query("all", "true").query("named", name)).await
+}
+
+/// Returns the Docker or Podman container whose network namespace `vswitchd` has adopted, if it still runs in that namespace.
+async fn engine_node(adopted: &ContainerSummary) -> Option<NodeStatus> {
+    for runtime in label(adopted, labels::RUNTIMES).split(',').filter_map(Runtime::named) {
+        // The search of the whole lab reports an engine that fails.
+        let Ok(found) = Engine::new(runtime).inspect(&[&adopted.names]).await else { continue };
+        let namespace = &adopted.command;
+        if let Some(found) =
+            found.into_iter().find(|found| *namespace == format!("/proc/{}/ns/net", found.state.pid))
+        {
+            return Some(NodeStatus {
+                container_id: found.id,
+                namespace: namespace.clone(),
+                runtime: Some(runtime),
+                ..NodeStatus::default()
+            });
+        }
+    }
+    None
 }
 
 /// Returns the nodes of a lab on all of its hosts.
@@ -127,14 +192,20 @@ pub async fn list(client: &Client) -> Result<Vec<LabRow>, Failure> {
 }
 
 /// Finds a node that can run commands. Returns the lab's name, the node, and the node's host if that is not the local host.
+/// The node's status may have only what is needed to enter it: its kind, runtime, container and network namespace.
 pub async fn locate(
     client: &Client,
     selector: &Selector,
     node: &str,
 ) -> Result<(Name, NodeStatus, Option<HostName>), Failure> {
-    let here = LocalHost::of(client).await?;
-    let lab = SelectedLab::of(&here, selector)?;
+    let version: Version = client.fetch(Call::get(&["version"])).await?;
+    let lab = SelectedLab::read(&version.node_name, selector)?;
+    if let Some(status) = lab.local_node(client, node).await? {
+        return Ok((lab.name, status, None));
+    }
 
+    let here = LocalHost::of(client).await?;
+    let lab = lab.with_recorded_hosts(&here);
     let is_node = |status: &NodeStatus| status.node == node;
     let mut statuses = lab.statuses(client, &here, BTreeSet::new(), true).await;
     if !lab.hosts.is_empty() && !statuses.as_ref().is_ok_and(|statuses| statuses.iter().any(is_node)) {

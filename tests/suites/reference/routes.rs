@@ -66,8 +66,8 @@ pub const GROUPS: &[(&str, &[Route])] = &[
             "Disconnect a container from a network."),
     ]),
     ("Containers", &[
-        ("listContainers", "GET /v1/containers?all=boolean", Empty, json::<Vec<ContainerSummary>>(),
-            "List running containers, or all containers with `all`."),
+        ("listContainers", "GET /v1/containers?all=boolean&named=string", Empty, json::<Vec<ContainerSummary>>(),
+            "List running containers, or all containers with `all`. `named` selects those with this container name or lab node name."),
         ("createContainer", "POST /v1/containers?rows=integer&columns=integer", json::<Run>(), created::<Created>(),
             "Create a container and, unless `start` is false, start it. `rows` and `columns` set the terminal size."),
         ("adoptContainer", "POST /v1/containers/adopt", json::<Adopt>(), created::<Created>(),

@@ -12,6 +12,7 @@ use vswitch_proto::api::{
     self, AddVm, Adopt, Container, ContainerSummary, Created, Exit, Interfaces, PortChange, Run, Top, Update,
     Warned,
 };
+use vswitch_proto::command::LAB_NODE_LABEL;
 use vswitch_proto::id::{MacAddr, Name};
 
 use super::failure::{
@@ -34,14 +35,21 @@ use vswitch_state::{Object, Phase, View};
 struct List {
     #[serde(default)]
     all: bool,
+    /// The name of a container, or the short name of a lab node.
+    named: Option<String>,
+}
+
+fn has_name(container: &vswitch_state::Container, name: &str) -> bool {
+    container.name.as_str() == name || container.labels().get(LAB_NODE_LABEL).is_some_and(|node| node == name)
 }
 
 pub async fn list(State(control): State<Control>, uri: Uri) -> JsonResult<Vec<ContainerSummary>> {
-    let List { all } = query(&uri)?;
+    let List { all, named } = query(&uri)?;
     let snapshot = control.snapshot();
     let now = SystemTime::now();
     let restarts = |c: &vswitch_state::Container| is_restarting(&control.daemon, &c.id);
     let shown = snapshot.local.containers().filter(|c| all || c.phase == Phase::Running || restarts(c));
+    let shown = shown.filter(|c| named.as_ref().is_none_or(|name| has_name(c, name)));
     let shown = shown.filter(|c| view::is_shown(&snapshot.local, c));
     let mut rows: Vec<_> = shown.collect();
     rows.sort_by_key(|container| std::cmp::Reverse(container.created_at_ms));
