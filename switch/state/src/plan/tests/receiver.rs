@@ -1,14 +1,15 @@
 //! Tests the choice between the kernel's VXLAN device and the workers' sockets.
 
-use vswitch_proto::command::VmSpec;
 use vswitch_proto::command::options::{
     ENCRYPTED_OPTION, LAN_OPTION, PARENT_NODE_OPTION, PARENT_OPTION, VXLAN_REMOTE_OPTION,
 };
+use vswitch_proto::command::{SharedChange, VmSpec};
+use vswitch_proto::id::NodeId;
 use vswitch_proto::qemu::RELAY_LABEL;
 
 use super::*;
 use crate::shared::testing::{info, into};
-use crate::testing::cluster_node::ClusterNode;
+use crate::testing::cluster_node::{ClusterNode, ME};
 
 /// A node with the unencrypted overlay network `plain`, which updates its choice as the daemon does.
 struct Chooser {
@@ -33,12 +34,13 @@ impl Chooser {
         self.choice
     }
 
-    fn network(&mut self, options: &[(&str, &str)]) -> Attachment {
-        let created = self.node.fleet.create("other", |request| {
-            request.pools = vec![pool("10.3.0.0/24")];
-            request.options.extend(options.iter().map(|(key, value)| ((*key).into(), (*value).into())));
-        });
-        into(created.unwrap())
+    fn network(&mut self, creator: NodeId, options: &[(&str, &str)]) -> Attachment {
+        let id = self.node.fleet.network_id();
+        let mut request = crate::shared::testing::overlay(id, "other");
+        request.pools = vec![pool("10.3.0.0/24")];
+        request.options.extend(options.iter().map(|(key, value)| ((*key).into(), (*value).into())));
+        self.node.fleet.apply(creator, SharedChange::CreateNetwork(request)).unwrap();
+        into(id)
     }
 
     fn add_to(&mut self, network: Attachment, name: &str, kind: ContainerKind) -> ReceiverChoice {
@@ -85,7 +87,7 @@ fn the_sockets_return_only_after_all_guests_have_left() {
 #[test]
 fn other_networks_and_ssh_relays_change_nothing() {
     let mut chooser = Chooser::new();
-    let secret = chooser.network(&[(ENCRYPTED_OPTION, "true")]);
+    let secret = chooser.network(ME, &[(ENCRYPTED_OPTION, "true")]);
     let bridge = to(chooser.node.lab.named("bridge"));
     assert_eq!(chooser.add_to(secret.clone(), "a", guest()), ReceiverChoice::NoMembers);
     assert_eq!(chooser.add_to(bridge.clone(), "b", guest()), ReceiverChoice::NoMembers);
@@ -101,14 +103,14 @@ fn other_networks_and_ssh_relays_change_nothing() {
 fn static_remotes_and_local_parents_need_the_device() {
     let [far, near] = [1, 2].map(|node| info(node).name);
     let lan = |node| vec![(LAN_OPTION, "on"), (PARENT_OPTION, "eth1"), (PARENT_NODE_OPTION, node)];
-    for (options, expected) in [
-        (vec![(VXLAN_REMOTE_OPTION, "198.51.100.9")], ReceiverChoice::StaticRemote),
-        (lan(near.as_str()), ReceiverChoice::Lan),
-        (lan(far.as_str()), ReceiverChoice::Guests),
+    for (creator, options, expected) in [
+        (ME, vec![(VXLAN_REMOTE_OPTION, "198.51.100.9")], ReceiverChoice::StaticRemote),
+        (ME, lan(near.as_str()), ReceiverChoice::Lan),
+        (NodeId(1), lan(far.as_str()), ReceiverChoice::Guests),
     ] {
         let mut chooser = Chooser::new();
         assert_eq!(chooser.add("a", guest()), ReceiverChoice::Guests);
-        let network = chooser.network(&options);
+        let network = chooser.network(creator, &options);
         assert_eq!(chooser.add_to(network, "b", guest()), expected, "{options:?}");
     }
 }
