@@ -31,6 +31,7 @@
 //! | The default view of the host's files | `container/system_root.rs`, `container/etc.rs` |
 //! | Users, capabilities and resource limits | `container/privileges.rs` |
 //! | Running a program of the host in a container's network, for `vswitchctl lab run` | `container/visit.rs` |
+//! | The same for `vswitchctl impair run`, and ending that program's processes | `container/private_network.rs` |
 //!
 //! `client` runs in the daemon, `shim` runs in the shim, and `container` runs in the processes that the shim forks. The only
 //! dependency among these modules is from `shim` to `container`.
@@ -98,6 +99,9 @@ pub use client::handle::Shim;
 pub use client::log_stream::{LogOptions, logs};
 pub use client::reconnect::{Found, ran_before_boot, reconnect, running_shims, was_stopped_at_shutdown};
 pub use client::rpc::ShimError;
+pub use container::private_network::{
+    HOST_NAME, PRIVATE_DAEMON, PRIVATE_SOCKET, PrivateNetwork, SpawnError, die_of,
+};
 pub use container::privileges::{can_grant, capability_name, is_resource};
 pub use container::root::Root;
 pub use container::sysctls::check as check_sysctl;

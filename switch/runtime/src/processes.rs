@@ -19,17 +19,21 @@ const COMMAND_CHARS_MAX: usize = 4096;
 
 /// Returns the sorted PIDs of all processes in the PID namespace of `init_pid`. The PIDs are as seen from the daemon's namespace.
 pub fn pids(init_pid: i32) -> io::Result<Vec<i32>> {
-    let wanted = pid_namespace(init_pid)?;
+    in_namespace("pid", namespace_of(init_pid, "pid")?)
+}
+
+/// Returns the sorted PIDs of the processes whose namespace of this kind has the device and inode numbers `wanted`.
+pub(crate) fn in_namespace(kind: &str, wanted: (u64, u64)) -> io::Result<Vec<i32>> {
     let entries = fs::read_dir("/proc")?;
     let all = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<i32>().ok());
     let mut pids: Vec<i32> =
-        all.filter(|pid| pid_namespace(*pid).is_ok_and(|namespace| namespace == wanted)).collect();
+        all.filter(|pid| namespace_of(*pid, kind).is_ok_and(|namespace| namespace == wanted)).collect();
     pids.sort_unstable();
     Ok(pids)
 }
 
-fn pid_namespace(pid: i32) -> io::Result<(u64, u64)> {
-    let found = fs::metadata(format!("/proc/{pid}/ns/pid"))?;
+fn namespace_of(pid: i32, kind: &str) -> io::Result<(u64, u64)> {
+    let found = fs::metadata(format!("/proc/{pid}/ns/{kind}"))?;
     Ok((found.dev(), found.ino()))
 }
 

@@ -7,6 +7,7 @@
 //! | [`tcp`] | TCP sockets, including peeking at any offset in the receive queue |
 //! | [`icmp`] | ICMP echo sockets |
 //! | [`ip`] | raw IP sockets and route lookups |
+//! | [`neighbor`] | permanent ARP entries |
 //! | [`conntrack`] | the host's connection tracking table |
 //! | [`netlink`] | netlink requests and attributes |
 //! | [`nftables`] | chains, rules and counters of nftables |
@@ -56,6 +57,7 @@ pub mod limits;
 pub mod listeners;
 pub mod liveness;
 pub mod mount;
+pub mod neighbor;
 pub mod netlink;
 pub mod netns;
 pub mod nftables;

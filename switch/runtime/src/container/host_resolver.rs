@@ -8,6 +8,7 @@
 //! A container instead gets its own /etc and /run, which needs no watcher. A visitor must be able to write to the host's, and to see
 //! the host's changes. The price is that a lookup can reach the host's resolver in the moment before the watcher reacts.
 
+use std::ffi::CStr;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -25,7 +26,10 @@ use vswitch_sys::process;
 
 use super::mount_point::mount_tmpfs;
 
-const RESOLV_CONF: &str = "/etc/resolv.conf";
+pub(super) const RESOLV_CONF: &str = "/etc/resolv.conf";
+
+/// The watcher's process name.
+pub(super) const WATCHER: &CStr = c"vswitch-resolv";
 
 /// The directories with the sockets of systemd-resolved and nscd. Without the sockets, the C library falls back to DNS.
 const SERVICES: [&str; 2] = ["/run/systemd/resolve", "/run/nscd"];
@@ -79,11 +83,15 @@ fn cover_service(directory: &Path) -> io::Result<()> {
 
 /// Starts the watcher as an orphan in its own session, so that the caller neither waits for it nor shares signals with it.
 fn spawn_watcher(resolv_conf: &Path) -> io::Result<()> {
+    // The watcher finds the file through its working directory, because the path may depend on the caller's descriptors.
+    let directory = resolv_conf.parent().ok_or(Errno::EINVAL)?;
+    let name = Path::new(resolv_conf.file_name().ok_or(Errno::EINVAL)?);
+
     let caller = ProcessHandle::open_any(getpid().as_raw())?.ok_or(Errno::ESRCH)?;
     let Some(intermediate) = process::fork()? else {
-        let forked = detach(caller.into_fd()).and_then(|caller| Ok((caller, process::fork()?)));
+        let forked = detach(directory, caller.into_fd()).and_then(|caller| Ok((caller, process::fork()?)));
         match forked {
-            Ok((caller, None)) => run_watcher(resolv_conf, caller),
+            Ok((caller, None)) => run_watcher(name, caller),
             Ok(_) => process::exit_now(0),
             Err(error) => process::exit_now(error.raw_os_error().unwrap_or(libc::EINVAL)),
         }
@@ -96,12 +104,12 @@ fn spawn_watcher(resolv_conf: &Path) -> io::Result<()> {
     }
 }
 
-/// Drops the parent's session, signal handlers, working directory and descriptors, except `kept`.
-fn detach(kept: OwnedFd) -> io::Result<OwnedFd> {
+/// Drops the parent's session, signal handlers and descriptors, except `kept`, and changes to `directory`.
+fn detach(directory: &Path, kept: OwnedFd) -> io::Result<OwnedFd> {
     setsid()?;
     process::reset_signals();
-    chdir("/")?;
-    prctl::set_name(c"vswitch-resolv")?;
+    chdir(directory)?;
+    prctl::set_name(WATCHER)?;
 
     let null = OwnedFd::from(File::options().read(true).write(true).open("/dev/null")?);
     process::only_these([null.try_clone()?, null.try_clone()?, null], kept)

@@ -7,6 +7,7 @@ pub(crate) mod init;
 mod mount_point;
 mod mounts;
 pub(crate) mod namespaces;
+pub(crate) mod private_network;
 pub(crate) mod privileges;
 pub(crate) mod program;
 mod reaper;

@@ -38,7 +38,8 @@ fn path(name: &str) -> PathBuf {
 pub(super) fn apply_defaults() {
     let _ = fs::write(path("net.ipv4.ip_unprivileged_port_start"), "0");
     // In a user namespace, the kernel accepts only mapped group IDs.
-    let ranges = ["0 2147483647", "0 65535", "0 0"];
+    let own_group = format!("{0} {0}", nix::unistd::getegid());
+    let ranges = ["0 2147483647", "0 65535", &own_group];
     let _ = ranges.iter().find(|range| fs::write(path("net.ipv4.ping_group_range"), range).is_ok());
 }
 

@@ -25,11 +25,24 @@ pub fn visit_network(pid: i32, resolv_conf: Option<&Path>, warn: fn(String)) -> 
         return Ok(());
     }
 
+    enter(&network, warn)?;
+    if let Some(resolv_conf) = resolv_conf {
+        host_resolver::replace(resolv_conf, warn);
+    }
+
+    if user_changes::has_single_user() {
+        user_changes::pretend();
+    }
+    Ok(())
+}
+
+/// Moves the calling process into a network namespace, and into a new mount namespace whose /sys shows that network.
+pub(super) fn enter(network: &NetNs, warn: fn(String)) -> io::Result<()> {
     // Enter the container's user namespace only if necessary. Root must stay outside, where the namespace's owner cannot trace it.
-    match setns(&network, CloneFlags::CLONE_NEWNET) {
+    match setns(network, CloneFlags::CLONE_NEWNET) {
         Err(Errno::EPERM) => {
-            UserNs::owner_of(&network)?.ok_or(Errno::EPERM)?.enter()?;
-            setns(&network, CloneFlags::CLONE_NEWNET)?;
+            UserNs::owner_of(network)?.ok_or(Errno::EPERM)?.enter()?;
+            setns(network, CloneFlags::CLONE_NEWNET)?;
         }
         entered => entered?,
     }
@@ -40,13 +53,6 @@ pub fn visit_network(pid: i32, resolv_conf: Option<&Path>, warn: fn(String)) -> 
 
     if let Err(error) = replace_sys() {
         warn(format!("/sys shows the host's network interfaces: {error}"));
-    }
-    if let Some(resolv_conf) = resolv_conf {
-        host_resolver::replace(resolv_conf, warn);
-    }
-
-    if user_changes::has_single_user() {
-        user_changes::pretend();
     }
     Ok(())
 }
