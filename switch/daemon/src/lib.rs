@@ -5,7 +5,7 @@
 //!
 //! | Layer | Responsibility |
 //! | --- | --- |
-//! | [`program`] | parses the arguments and selects what to run |
+//! | [`program`], `private` | parses the arguments and selects what to run |
 //! | [`serve`], `events`, `recover`, `journal` | startup, shutdown, logging and the control loop |
 //! | `http`, [`docker`] | external requests, each mapped to a call into the layers below |
 //! | `admission` | which clients may connect, and how many |
@@ -44,6 +44,7 @@ mod http;
 mod journal;
 mod networks;
 mod paths;
+mod private;
 pub mod program;
 mod read;
 mod recover;

@@ -12,11 +12,11 @@ use nix::sys::signal::{SigSet, Signal};
 use nix::unistd::{dup2_stdin, dup2_stdout, setsid};
 use vswitch_consensus::service::Tokens;
 use vswitch_proto::stored::Levels;
-use vswitch_runtime::ShimExecutable;
+use vswitch_runtime::{PRIVATE_DAEMON, ShimExecutable};
 
 use crate::config::{self, Arguments, Config, RecoverArguments};
 use crate::docker;
-use crate::{apparmor, cluster, handover, rootless, serve};
+use crate::{apparmor, cluster, handover, private, rootless, serve};
 
 /// Environment variable that makes a debug build act as the next version, for upgrade tests.
 #[cfg(debug_assertions)]
@@ -34,6 +34,9 @@ pub fn main(commit: &'static str) -> ExitCode {
         Some("default-config") => print_default_file(),
         Some("recover") => recover(words, commit),
         Some(rootless::MAP_IDS) => map_ids(words),
+        Some(PRIVATE_DAEMON) => {
+            private::run(commit).map_or_else(|error| fail(&format!("{error:#}")), |()| ExitCode::SUCCESS)
+        }
         _ => run(commit),
     }
 }

@@ -28,7 +28,7 @@ use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
-use nix::unistd::{Gid, Uid, User, geteuid, getgid, getuid};
+use nix::unistd::{Uid, User, getegid, geteuid, getgid, getuid};
 use vswitch_sys::features::is_in_user_namespace;
 use vswitch_sys::netns::{NetNs, NetNsError};
 use vswitch_sys::text;
@@ -154,13 +154,7 @@ impl Rootless {
             return Ok(None);
         }
 
-        let device = fs::OpenOptions::new().read(true).write(true).open(TUN);
-        if let Err(error) = device {
-            let is_there = error.kind() == ErrorKind::PermissionDenied;
-            let remedy = if is_there { "chmod 0666 /dev/net/tun" } else { "modprobe tun" };
-            bail!("cannot create interfaces because {TUN} cannot be opened (as root, run {remedy}): {error}");
-        }
-
+        check_tun()?;
         if self == Rootless::Docker {
             return wait_for_engine().map(Some);
         }
@@ -170,13 +164,39 @@ impl Rootless {
             None => make()?,
         }
 
-        // Mounts on the host still propagate into this namespace, but the containers' mounts do not propagate out.
-        let none: Option<&str> = None;
-        let slave = unshare(CloneFlags::CLONE_NEWNS)
-            .and_then(|()| mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none));
-        slave.map_err(|error| anyhow::anyhow!("{}", why_not(error)))?;
+        unshare_mounts().map_err(refused)?;
         Ok(None)
     }
+}
+
+/// Creates the namespaces of a private daemon. An ordinary user keeps their IDs in its user namespace, because
+/// programs such as ssh and initdb act on them. Call this before starting any threads.
+pub fn enter_private() -> anyhow::Result<()> {
+    check_tun()?;
+    let uid = geteuid();
+    let gid = getegid();
+    if uid.is_root() {
+        return unshare_mounts()
+            .context("cannot create namespaces (in a container, add the capability SYS_ADMIN)");
+    }
+
+    unshare(CloneFlags::CLONE_NEWUSER).map_err(refused)?;
+    map_one(&format!("{uid} {uid} 1"), &format!("{gid} {gid} 1"))?;
+    unshare_mounts().map_err(refused)
+}
+
+fn check_tun() -> anyhow::Result<()> {
+    let Err(error) = fs::OpenOptions::new().read(true).write(true).open(TUN) else { return Ok(()) };
+    let is_there = error.kind() == ErrorKind::PermissionDenied;
+    let remedy = if is_there { "chmod 0666 /dev/net/tun" } else { "modprobe tun" };
+    bail!("cannot create interfaces because {TUN} cannot be opened (as root, run {remedy}): {error}");
+}
+
+/// Creates a mount namespace. Mounts on the host still propagate into it, but the containers' mounts do not propagate out.
+fn unshare_mounts() -> nix::Result<()> {
+    let none: Option<&str> = None;
+    unshare(CloneFlags::CLONE_NEWNS)?;
+    mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none)
 }
 
 /// Enters Docker's namespaces as soon as they exist. The daemon cannot start after Docker instead, because Docker needs the plugin to
@@ -265,16 +285,13 @@ fn make() -> anyhow::Result<()> {
     if let Err(error) = unshare(CloneFlags::CLONE_NEWUSER) {
         drop(mapper.stdin.take());
         let _ = mapper.wait();
-        bail!("{}", why_not(error));
+        return Err(refused(error));
     }
 
     if let Err(reason) = mapped(mapper) {
         let _ =
             writeln!(std::io::stderr(), "vswitchd: user changes in containers are only pretended: {reason}");
-        let mapped = map_one(uid, gid);
-        mapped.map_err(|error| {
-            anyhow::anyhow!("{}", why_not(Errno::from_raw(error.raw_os_error().unwrap_or(0))))
-        })?;
+        map_one(&format!("0 {uid} 1"), &format!("0 {gid} 1"))?;
     }
     Ok(())
 }
@@ -290,19 +307,21 @@ fn mapped(mut mapper: Child) -> Result<(), String> {
 }
 
 /// Maps only the user's own IDs, which needs no helper (user_namespaces(7), "Defining user and group ID mappings").
-fn map_one(uid: Uid, gid: Gid) -> std::io::Result<()> {
-    fs::write("/proc/self/setgroups", "deny")?;
-    for (map, id) in [("/proc/self/uid_map", uid.as_raw()), ("/proc/self/gid_map", gid.as_raw())] {
+fn map_one(uid_map: &str, gid_map: &str) -> anyhow::Result<()> {
+    let failed = |error: std::io::Error| refused(Errno::from_raw(error.raw_os_error().unwrap_or(0)));
+
+    fs::write("/proc/self/setgroups", "deny").map_err(failed)?;
+    for (file, map) in [("/proc/self/uid_map", uid_map), ("/proc/self/gid_map", gid_map)] {
         // A map can be written only once, and the helper may already have written it.
-        if fs::read_to_string(map)?.is_empty() {
-            fs::write(map, format!("0 {id} 1"))?;
+        if fs::read_to_string(file).map_err(failed)?.is_empty() {
+            fs::write(file, map).map_err(failed)?;
         }
     }
     Ok(())
 }
 
 /// Explains why a user namespace cannot be created or grants no privileges, and how to fix that.
-fn why_not(error: Errno) -> String {
+fn refused(error: Errno) -> anyhow::Error {
     let setting = |name: &str| fs::read_to_string(format!("/proc/sys/{name}")).unwrap_or_default();
     let is = |name: &str, value: &str| setting(name).trim() == value;
     let remedy = if is("kernel/apparmor_restrict_unprivileged_userns", "1") {
@@ -315,7 +334,7 @@ fn why_not(error: Errno) -> String {
     } else {
         "start vswitchd as root"
     };
-    format!("rootless mode needs a user namespace ({error}): {remedy}")
+    anyhow::anyhow!("rootless mode needs a user namespace ({error}): {remedy}")
 }
 
 /// Maps the calling user's IDs into the user namespace of `process`, once a byte arrives on standard input.
