@@ -74,6 +74,7 @@ mod health;
 mod home_routers;
 mod host_link;
 mod host_port;
+mod impair_run;
 mod impairment_rules;
 mod impairments;
 mod info;

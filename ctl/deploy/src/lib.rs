@@ -4,6 +4,7 @@
 //! `directory` locks the lab. `watch` is the background process that restores restarted nodes, which it detects with `records`.
 //! `outcome` decides whether `lab up` has succeeded. `artifacts` writes the files that other tools read. `ownership` decides which disks a lab may boot and delete.
 //! `run` starts the user's own program in a node's network, and `names` lets other commands accept the names of nodes.
+//! `impaired_run` starts such a program behind an impaired link, without a lab.
 //!
 //! Each host of a lab runs an `agent`. On that host, `discovery` finds what already exists, `create` and `remove` run the steps
 //! of each stage, `container` runs commands in nodes, and `engine` calls `docker` and `podman`. `vm` runs QEMU on a `disk`.
@@ -28,6 +29,7 @@ mod engine;
 mod engine_env;
 mod file;
 mod hosts;
+mod impaired_run;
 mod impairment_files;
 pub mod impairments;
 mod json_lines;
@@ -59,6 +61,7 @@ pub use discovery::NodeStatus;
 pub use down::down;
 pub use engine::{Engine, Runtime};
 pub use file::LabFile;
+pub use impaired_run::{ImpairedRun, daemon_program, run_impaired};
 pub use impairment_files::{ImpairmentFiles, upload_impairment_file};
 pub use names::{
     containers, name_in_rules, refuse_node_as_id, resolve_destinations, resolve_either_end, resolve_links,

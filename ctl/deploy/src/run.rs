@@ -1,6 +1,6 @@
 //! `vswitchctl lab run`: runs the user's own program in the network of a node.
 
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Command;
@@ -56,14 +56,24 @@ pub async fn run(
         _ => Failure::new(FAILED, format_args!("cannot enter the network of node {node}: {error}")),
     })?;
 
-    let error = Command::new(path_in(&command[0])).args(command[1..].iter().map(|word| path_in(word))).exec();
-    Err(match error.kind() {
-        ErrorKind::NotFound => Failure::new(
-            NO_PROGRAM,
-            format_args!("{}: no such program; check its name and your PATH", command[0]),
-        ),
-        _ => Failure::new(NOT_EXECUTABLE, format_args!("cannot run {}: {error}", command[0])),
-    })
+    Err(not_started(&command[0], &user_command(command).exec()))
+}
+
+/// Builds the command for a program and its arguments, which need not be UTF-8. `words` must not be empty.
+pub(crate) fn user_command(words: &[String]) -> Command {
+    let mut command = Command::new(path_in(&words[0]));
+    command.args(words[1..].iter().map(|word| path_in(word)));
+    command
+}
+
+/// Returns the failure for a program that could not be executed.
+pub(crate) fn not_started(program: &str, error: &io::Error) -> Failure {
+    match error.kind() {
+        ErrorKind::NotFound => {
+            Failure::new(NO_PROGRAM, format_args!("{program}: no such program; check its name and your PATH"))
+        }
+        _ => Failure::new(NOT_EXECUTABLE, format_args!("cannot run {program}: {error}")),
+    }
 }
 
 /// Returns the ID, the PID (0 if it is not running) and the resolv.conf of the container that has a node's network. The

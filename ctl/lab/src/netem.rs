@@ -214,7 +214,7 @@ impl Netem {
         warnings: &mut Vec<Problem>,
     ) -> Result<u64, Problem> {
         let to = take(&mut entries, "to").map(read_destinations).transpose()?;
-        let (mut impairment, files) = read_settings(entries, warnings)?;
+        let (mut impairment, files) = read_settings(Impairment::default(), entries, "netem", warnings)?;
 
         // This is no error, because versions without the key accepted such files.
         if impairment.has_queue() && impairment.bits_per_s == 0 && !impairment.has_file() {
@@ -272,20 +272,54 @@ fn read_destinations(yaml: Yaml) -> Result<Vec<Destination>, Problem> {
     Ok(destinations)
 }
 
+/// Changes an impairment by keys of `netem` that the flag named `flag` has given.
+///
+/// # Errors
+/// When a key is unknown or a value is invalid.
+pub fn overridden(
+    base: Impairment,
+    settings: &[(String, String)],
+    flag: &str,
+) -> Result<(Impairment, NetemFiles), String> {
+    let place = Place::default();
+    let mut entries = Vec::new();
+    for (key, text) in settings {
+        if key == "to" || key == "rules" {
+            return Err(format!("{flag} applies to all destinations; remove the key '{key}'"));
+        }
+        entries.push(Entry {
+            place,
+            key: key.clone(),
+            value: Yaml { place, value: Value::Text(text.clone()) },
+        });
+    }
+
+    let mut unknown_keys = Vec::new();
+    let (netem, files) =
+        read_settings(base, entries, flag, &mut unknown_keys).map_err(|problem| problem.message)?;
+    if let Some(problem) = unknown_keys.into_iter().next() {
+        return Err(problem.message);
+    }
+    Ok((Impairment { has_topology_seed: false, ..netem }, files))
+}
+
+/// Applies settings to `base`. Messages say that they are in `source`.
 fn read_settings(
+    base: Impairment,
     entries: Vec<Entry>,
+    source: &str,
     warnings: &mut Vec<Problem>,
 ) -> Result<(Impairment, NetemFiles), Problem> {
-    let mut netem = Impairment::default();
+    let mut netem = Impairment { codel_target_us: 0, codel_interval_us: 0, ..base };
     let mut files = NetemFiles::default();
     let mut codel = None;
-    let mut target_us = None;
-    let mut interval_us = None;
+    let mut target_us = Some(base.codel_target_us).filter(|time| *time > 0);
+    let mut interval_us = Some(base.codel_interval_us).filter(|time| *time > 0);
     let placeholder = Some(FileDigest([0; 32]));
 
     for Entry { place, key, value } in entries {
-        let text = value.into_text(&format!("{key} of netem"))?;
-        let bad = |reason: &str| Problem::at(place, format!("invalid {key} '{text}' in netem: {reason}"));
+        let text = value.into_text(&format!("{key} of {source}"))?;
+        let bad = |reason: &str| Problem::at(place, format!("invalid {key} '{text}' in {source}: {reason}"));
         let flag = || boolean(&key, &Text { place, text: text.clone() });
         match key.as_str() {
             "rate" => match text.parse::<u64>() {
@@ -310,7 +344,7 @@ fn read_settings(
             // Any key that is left out would change the results of an experiment.
             _ => warnings.push(Problem {
                 is_misspelling: !is_extension(&key),
-                ..unknown(place, &key, "netem", Impairment::KEYS.into_iter().chain(KEYS), &[])
+                ..unknown(place, &key, source, Impairment::KEYS.into_iter().chain(KEYS), &[])
             }),
         }
     }

@@ -9,6 +9,7 @@ use vswitch_proto::command::{
     Destination, Impairment, ImpairmentError, QueueSize, Rate, milliframes, share_ppm, time_us,
 };
 
+use super::parse;
 use crate::listing::ListFormat;
 
 #[derive(Debug, Subcommand)]
@@ -28,6 +29,16 @@ vswitchctl impair set r1:eth0 --trace lte.down --codel\n  \
 vswitchctl impair set us1 --to eu1,eu2 --both-ways --loss 100%"
     )]
     Set(Box<ImpairArgs>),
+    /// Run one of your own programs behind an impaired link; needs neither root nor a running vswitchd
+    #[command(
+        after_help = "The flags apply to each direction, so a delay counts twice in a round trip. The program keeps your user ID, files, \
+environment and terminal. It has its own localhost, and reaches this host's at host.vswitch.internal. The exit code is the program's, or \
+125 if the link fails.\n\n\
+Examples:\n  \
+vswitchctl impair run --delay 50ms --loss 1% -- curl https://example.org/\n  \
+vswitchctl impair run --delay 20ms --uplink rate=1mbit --downlink trace=lte.down,queue=200 -- bash"
+    )]
+    Run(Box<ImpairRunArgs>),
     /// List impaired interfaces with their configured and measured values
     #[command(
         visible_alias = "list",
@@ -101,6 +112,28 @@ pub struct ImpairArgs {
     /// Also impair the packets from each destination back; all must be containers on this host
     #[arg(long, requires = "to")]
     pub both_ways: bool,
+    #[command(flatten)]
+    pub settings: ImpairmentArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct ImpairRunArgs {
+    #[command(flatten)]
+    pub settings: ImpairmentArgs,
+    /// Override the flags for what the program sends, with the keys of a topology file's netem, such as rate=1mbit,loss=2%
+    #[arg(long, value_name = "KEY=VALUE", value_delimiter = ',', value_parser = parse::setting)]
+    pub uplink: Vec<(String, String)>,
+    /// Override the flags for what the program receives, such as trace=lte.down
+    #[arg(long, value_name = "KEY=VALUE", value_delimiter = ',', value_parser = parse::setting)]
+    pub downlink: Vec<(String, String)>,
+    /// Command to run, and its arguments
+    #[arg(required = true, trailing_var_arg = true, value_name = "COMMAND", value_parser = parse::any_bytes())]
+    pub command: Vec<String>,
+}
+
+// The flags that describe an impairment.
+#[derive(Debug, Args)]
+pub struct ImpairmentArgs {
     /// Delay added to each frame, such as 50ms; at most 60s
     #[arg(long, value_name = "TIME", value_parser = time_us)]
     pub delay: Option<u64>,
@@ -154,7 +187,7 @@ pub struct ImpairArgs {
     pub seed: Option<u64>,
 }
 
-impl ImpairArgs {
+impl ImpairmentArgs {
     /// Returns the settings without their files. Fails if no flag names an impairment.
     pub fn impairment(&self) -> Result<Impairment, ImpairmentError> {
         let is_given = self.delay.or(self.jitter).is_some()
@@ -162,6 +195,20 @@ impl ImpairArgs {
             || self.rate.is_some()
             || self.schedule.as_ref().or(self.trace.as_ref()).is_some();
 
+        let impairment = self.unchecked();
+        if is_given {
+            Ok(impairment)
+        } else if self.queue.is_some() {
+            Err(ImpairmentError::QueueWithoutRate)
+        } else if impairment.codel_target_us > 0 {
+            Err(ImpairmentError::CodelWithoutRate)
+        } else {
+            Err(ImpairmentError::Nothing)
+        }
+    }
+
+    /// Returns the settings without their files, even if they impair nothing.
+    pub fn unchecked(&self) -> Impairment {
         let mut impairment = Impairment {
             delay_us: self.delay.unwrap_or_default(),
             jitter_us: self.jitter.unwrap_or_default(),
@@ -183,16 +230,7 @@ impl ImpairArgs {
         if self.codel || self.codel_target.or(self.codel_interval).is_some() {
             impairment.use_codel(self.codel_target, self.codel_interval);
         }
-
-        if is_given {
-            Ok(impairment)
-        } else if self.queue.is_some() {
-            Err(ImpairmentError::QueueWithoutRate)
-        } else if impairment.codel_target_us > 0 {
-            Err(ImpairmentError::CodelWithoutRate)
-        } else {
-            Err(ImpairmentError::Nothing)
-        }
+        impairment
     }
 }
 

@@ -31,7 +31,9 @@ pub use drops::*;
 pub use flow::*;
 pub use forward::*;
 pub use graph::*;
-pub use impair::{ImpairArgs, ImpairCommand, LinkCommand, parts as link_parts};
+pub use impair::{
+    ImpairArgs, ImpairCommand, ImpairRunArgs, ImpairmentArgs, LinkCommand, parts as link_parts,
+};
 pub use lab::*;
 pub use management::*;
 pub use network::*;
@@ -125,7 +127,7 @@ pub enum Command {
     /// Show connections between containers and hosts outside their networks
     #[command(subcommand)]
     Flow(FlowCommand),
-    /// Simulate delay, loss, corruption and limited bandwidth on container interfaces
+    /// Simulate delay, loss, corruption and limited bandwidth for containers or for one program
     #[command(subcommand)]
     Impair(ImpairCommand),
     /// Take container links down or up

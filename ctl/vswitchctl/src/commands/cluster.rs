@@ -183,8 +183,7 @@ async fn token(client: &Client, command: TokenCommand) -> Result<u8, Failure> {
 
 /// Replaces this process with `vswitchd recover`. Returns only if that fails.
 fn recover(args: &RecoverArgs, socket: &Socket) -> Failure {
-    let beside = std::env::current_exe().ok().map(|path| path.with_file_name("vswitchd"));
-    let program = beside.filter(|path| path.exists()).unwrap_or_else(|| "vswitchd".into());
+    let program = vswitch_deploy::daemon_program();
     let mut command = Command::new(&program);
     command.args(["recover", "--force-new-cluster"]);
     command.args(args.lost.then_some("--lost")).args(args.keep_tokens.then_some("--keep-tokens"));

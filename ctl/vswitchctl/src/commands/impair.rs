@@ -19,6 +19,7 @@ use crate::failure::{Failure, NOT_FOUND, print, warn};
 use crate::listing::{ListFormat, Listing};
 
 mod both_ways;
+mod run;
 
 const NAME: &str = "{{.container}}:{{.interface}}{{if .inbound}}/in{{end}}";
 
@@ -50,6 +51,7 @@ const IMPAIRMENTS: Listing = Listing {
 pub async fn execute(client: &Client, command: ImpairCommand) -> Result<u8, Failure> {
     match command {
         ImpairCommand::Set(args) => set(client, *args).await,
+        ImpairCommand::Run(args) => run::run(*args).await,
         ImpairCommand::Ls { format, interval: Some(interval), .. } => follow(client, format, interval).await,
         ImpairCommand::Ls { quiet, format, interval: None } => list(client, &format, quiet).await,
         ImpairCommand::Rm { links, to, both_ways } => remove(client, links, &to, both_ways).await,
@@ -58,9 +60,9 @@ pub async fn execute(client: &Client, command: ImpairCommand) -> Result<u8, Fail
 
 async fn set(client: &Client, args: ImpairArgs) -> Result<u8, Failure> {
     check_interfaces(&args.links, &args.to)?;
-    let mut impairment = args.impairment().map_err(Failure::usage)?;
+    let mut impairment = args.settings.impairment().map_err(Failure::usage)?;
     let mut files = ImpairmentFiles::default();
-    files.add(&mut impairment, args.schedule, args.trace)?;
+    files.add(&mut impairment, args.settings.schedule, args.settings.trace)?;
     for bytes in files.contents.into_values() {
         upload_impairment_file(client, bytes).await?;
     }
