@@ -89,6 +89,7 @@ pages! {
     experiment: "docs/experiment.md", PastingUser;
     host: "docs/host.md", Root;
     impair: "docs/impair.md", Root;
+    impair_run: "docs/impair-run.md", PastingUser;
     lan_with_docker: "docs/lan.md", DockerOnLan;
     outbound: "docs/outbound.md", Root;
     vms: "docs/vms.md", Root;
