@@ -332,7 +332,7 @@ fn refused(error: Errno) -> anyhow::Error {
     } else if is("user/max_user_namespaces", "0") {
         "the kernel forbids it; as root, run sysctl user.max_user_namespaces=15000, and add the setting to /etc/sysctl.d"
     } else {
-        "start vswitchd as root"
+        "run this command as root"
     };
     anyhow::anyhow!("rootless mode needs a user namespace ({error}): {remedy}")
 }
