@@ -12,9 +12,10 @@ use vswitch_tests::{Cluster, Lab};
 const GOLDEN: &[u8] = include_bytes!("../golden/data-directory.tar.gz");
 
 /// The files that are newer than the archive.
-const NEWER: [(Entry, &str); 4] = [
+const NEWER: [(Entry, &str); 5] = [
     (list::DOCKER_ADDRESSES, include_str!("../golden/docker-addresses.json")),
     (list::DOCKER_HOST, include_str!("../golden/docker-host.json")),
+    (list::LINK_ADDRESSES, include_str!("../golden/link-addresses.json")),
     (list::OVERLAY_SUBNETS, include_str!("../golden/overlay-subnets.json")),
     (list::OVERRIDDEN_NETEM, include_str!("../golden/overridden-netem.json")),
 ];

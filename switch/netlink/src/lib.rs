@@ -63,6 +63,7 @@ mod renumber;
 mod request_socket;
 mod resolved_route;
 mod route_limits;
+mod routing;
 mod veth;
 mod vxlan;
 
@@ -84,6 +85,7 @@ pub use redirect::Redirect;
 pub use renumber::{replace_addresses, yield_subnets};
 pub use resolved_route::{ResolvedRoute, RouteMtu, resolve_route, route_mtu};
 pub use route_limits::limit_routes;
+pub use routing::set_routing;
 pub use veth::{
     HostEnd, add_nat_link, add_veth, delete_links, disable_ipv6, leads_to, mark, rename_link,
     set_checksum_offload, set_mtu, set_up,

@@ -7,9 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use vswitch_datapath::link::ResolvedRule;
+use vswitch_proto::api::{LinkAddress, NodeAddresses};
 use vswitch_proto::command::{
-    Addresses, ContainerKind, Destination, Impairment, ImpairmentRule, LAB_NODE_LABEL, LAB_STARTING_SUFFIX,
-    NetworkKind,
+    Addresses, ContainerKind, Destination, Impairment, ImpairmentRule, LAB_LABEL, LAB_NODE_LABEL,
+    LAB_STARTING_SUFFIX, NetworkKind,
 };
 use vswitch_proto::id::{ContainerId, Name, NetworkId};
 
@@ -18,6 +19,9 @@ use crate::{Container, Feature, Network, State, View};
 
 /// Maximum number of removed interfaces whose rules are kept. Beyond that, the oldest are forgotten.
 const KEPT_MAX: usize = 256;
+
+/// The addresses that topology files give the nodes of each lab, by the lab's name. They are stored outside the Raft logs.
+pub type LinkAddresses = BTreeMap<String, Vec<NodeAddresses>>;
 
 /// The rules of an interface that its container runtime has removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -155,6 +159,13 @@ pub fn addresses_by_name<'a>(
     found
 }
 
+/// Returns the addresses on the links of a named node. Only the sender's own lab counts, because labs can have the same addresses.
+pub fn link_addresses<'a>(view: View<'a>, sender: &ContainerId, name: &Name) -> &'a [LinkAddress] {
+    let lab = view.local.container(sender).and_then(|sender| sender.labels().get(LAB_LABEL));
+    let mut nodes = lab.and_then(|lab| view.link_addresses.get(lab)).into_iter().flatten();
+    nodes.find(|node| node.container == *name).map_or(&[], |node| &node.addresses)
+}
+
 /// Adds an interface's addresses and its link-local address to a name, unless the interface has no IP address.
 fn add_addresses<'a>(found: &mut BTreeMap<&'a Name, BTreeSet<IpNet>>, name: &'a Name, addresses: Addresses) {
     if addresses.ips().next().is_some() {
@@ -185,7 +196,11 @@ pub fn resolve(view: View<'_>, link: LinkRules<'_>) -> Vec<ResolvedRule> {
             match destination {
                 Destination::Prefix(_) if is_cut && rule.impairment.is_of_lab() => {}
                 Destination::Prefix(prefix) => prefixes.push(*prefix),
-                Destination::Container(name) => prefixes.extend(addresses.get(name).into_iter().flatten()),
+                Destination::Container(name) => {
+                    prefixes.extend(addresses.get(name).into_iter().flatten());
+                    let on_links = link_addresses(view, link.container, name).iter();
+                    prefixes.extend(on_links.map(|own| IpNet::from(own.address.addr())));
+                }
             }
         }
 
@@ -255,6 +270,11 @@ pub(crate) fn affected_containers(old: View<'_>, new: View<'_>) -> Vec<Container
 
     for change in new.shared.changed_leases(old.shared) {
         names.extend(change.before.into_iter().chain(change.after).flat_map(names_of_lease));
+    }
+
+    if !std::ptr::eq(old.link_addresses, new.link_addresses) {
+        let nodes = old.link_addresses.values().chain(new.link_addresses.values()).flatten();
+        names.extend(nodes.map(|node| node.container.as_str()));
     }
 
     if names.is_empty() {

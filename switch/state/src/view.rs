@@ -13,6 +13,7 @@ use vswitch_proto::command::{Attachment, NetworkKind, PublishMode, Scope};
 use vswitch_proto::id::{ContainerId, EndpointId, NetworkId, NodeId, PortId};
 use vswitch_proto::stored;
 
+use super::impairment_rules::LinkAddresses;
 use super::known_overlays::KnownOverlays;
 use super::lan::LanFacts;
 use super::replicas::Outages;
@@ -37,6 +38,7 @@ pub struct View<'a> {
     pub outages: &'a Outages,
     pub foreign_routes: &'a ForeignRoutes,
     pub dns_proxies: &'a BTreeSet<ContainerId>,
+    pub link_addresses: &'a LinkAddresses,
     pub starting: &'a BTreeSet<ContainerId>,
 }
 
@@ -60,6 +62,7 @@ pub struct Snapshot {
     pub foreign_routes: Arc<ForeignRoutes>,
     /// One endpoint of each Docker container that has a running DNS proxy. This is observed at run time and not stored.
     pub dns_proxies: Arc<BTreeSet<ContainerId>>,
+    pub link_addresses: Arc<LinkAddresses>,
     /// The created containers whose commands are about to start. Their names already resolve. This is not stored.
     pub starting: Arc<BTreeSet<ContainerId>>,
 }
@@ -77,6 +80,7 @@ impl Snapshot {
             outages: &self.outages,
             foreign_routes: &self.foreign_routes,
             dns_proxies: &self.dns_proxies,
+            link_addresses: &self.link_addresses,
             starting: &self.starting,
         }
     }
@@ -104,6 +108,7 @@ static NO_LANS: LanFacts = LanFacts { parent_mtus: BTreeMap::new(), leases: BTre
 static NO_OUTAGES: Outages =
     Outages { paths: BTreeSet::new(), leases: BTreeSet::new(), ready: BTreeSet::new() };
 static NO_ROUTES: ForeignRoutes = BTreeMap::new();
+static NO_LINK_ADDRESSES: LinkAddresses = BTreeMap::new();
 static NO_CONTAINERS: BTreeSet<ContainerId> = BTreeSet::new();
 static NO_ENDPOINTS: BTreeSet<EndpointId> = BTreeSet::new();
 
@@ -120,6 +125,7 @@ impl<'a> View<'a> {
             outages: &NO_OUTAGES,
             foreign_routes: &NO_ROUTES,
             dns_proxies: &NO_CONTAINERS,
+            link_addresses: &NO_LINK_ADDRESSES,
             starting: &NO_CONTAINERS,
         }
     }

@@ -1,14 +1,27 @@
 //! Netlink requests (netlink(7)), and the encoding and decoding of netlink attributes.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::OwnedFd;
 
-use rustix::net::{RecvFlags, SendFlags, recv, send};
+use rustix::io::Errno;
+use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socket_with};
 
 /// Size of `struct nlmsghdr`.
 const HEADER_BYTES: usize = 16;
 const ERROR: u16 = 2;
 pub const REQUEST: u16 = 1;
+
+/// Position of `nlmsg_seq` in `struct nlmsghdr`.
+const SEQUENCE: std::ops::Range<usize> = 8..12;
+
+/// Number of requests in one system call. The errors of all of them must fit in the socket's receive buffer.
+const BATCH_MAX: usize = 64;
+
+/// Opens an rtnetlink socket in the calling thread's network namespace.
+pub fn route_socket() -> io::Result<OwnedFd> {
+    Ok(socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, None)?)
+}
 
 /// Builds a request with this type and these flags. Its sequence number is zero.
 pub fn message([kind, flags]: [u16; 2], request: &[u8]) -> Vec<u8> {
@@ -59,6 +72,31 @@ pub fn ask(socket: &OwnedFd, kind: [u16; 2], question: &[u8]) -> io::Result<Vec<
     let mut answer = vec![0; 4096];
     let (length, _) = recv(socket, &mut answer[..], RecvFlags::DONTWAIT)?;
     payload(&answer[..length]).map(<[u8]>::to_vec)
+}
+
+/// Sends [messages](message) that ask for no response, many at a time. Returns the errors by the position of their request.
+pub fn send_all(socket: &OwnedFd, mut requests: Vec<Vec<u8>>) -> io::Result<BTreeMap<usize, io::Error>> {
+    for (position, request) in requests.iter_mut().enumerate() {
+        request[SEQUENCE].copy_from_slice(&(position as u32).to_ne_bytes());
+    }
+
+    let mut errors = BTreeMap::new();
+    let mut answer = [0; 64];
+    for batch in requests.chunks(BATCH_MAX) {
+        // The kernel has handled all requests by the time that this call returns.
+        send(socket, &batch.concat(), SendFlags::empty())?;
+        loop {
+            let length = match recv(socket, &mut answer[..], RecvFlags::DONTWAIT) {
+                Err(Errno::AGAIN) => break,
+                received => received?.0,
+            };
+            if let Err(error) = payload(&answer[..length]) {
+                let sequence = answer[SEQUENCE].try_into().expect("the field has four bytes");
+                errors.insert(u32::from_ne_bytes(sequence) as usize, error);
+            }
+        }
+    }
+    Ok(errors)
 }
 
 /// Returns a response without its netlink header, or the error that it reports.

@@ -97,6 +97,21 @@ def streams(host):
     eventually(lambda: host("getLogs", container="talker", **options), lambda log: b"hello" in log)
 
 
+def routing(host):
+    node = {"name": "node", "command": IDLE, "networks": [{"network": "blue"}], "labels": {"lab.node": "a"}}
+    host("createContainer", {**node, "settings": {"sysctls": {"net.ipv6.conf.eth0.disable_ipv6": "1"}}})
+    addresses = [{"interface": "eth0", "address": "198.19.1.1/24"}]
+    routes = [{"interface": "eth0", "destination": "198.19.2.0/24", "gateway": "198.19.1.2", "transit_only": False}]
+    host("setRouting", {"addresses": addresses, "routes": routes, "forwarding": True}, container="node")
+    assert host("setRouting", {"addresses": [{"interface": "eth0", "address": "fd06::1/64"}]}, container="node")["warnings"]
+    refuses("invalid", lambda: host("setRouting", {}, container="web"))
+    host("removeContainer", container="node", force=True)
+
+    nodes = [{"node": "a", "container": "node", "addresses": addresses}]
+    host("setLabAddresses", nodes, lab="x")
+    assert host("listLabAddresses", lab="x") == nodes
+
+
 def links(host):
     link = {"container": "web", "place": "eth0"}
     schedule = b"0s rate 20mbit\n5s rate 2mbit\n"
@@ -213,6 +228,7 @@ def main():
     networks(first)
     containers(first)
     streams(first)
+    routing(first)
     links(first)
     first("initCluster")
     join(first, second)

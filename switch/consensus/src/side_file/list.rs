@@ -14,6 +14,7 @@ pub const ALL: &[Entry] = &[
     OVERLAY_SUBNETS,
     IMPAIRMENTS,
     OVERRIDDEN_NETEM,
+    LINK_ADDRESSES,
     IDENTITY,
     STARTS,
     AUTHORITY,
@@ -112,6 +113,14 @@ pub const OVERRIDDEN_NETEM: Entry = Entry {
     kind: Kind::Hint,
     contents: "The `netem` of each lab link on which [your own settings](topology.md#impairments) apply instead",
     if_lost: "After you remove your own impairments from a lab's links, run lab up to restore those of the topology file.",
+};
+
+pub const LINK_ADDRESSES: Entry = Entry {
+    name: "link-addresses.json",
+    scope: Scope::Host,
+    kind: Kind::Hint,
+    contents: "The [addresses on the links](topology.md#addresses-and-routes) of each lab",
+    if_lost: "Rules that name a lab's node miss these addresses until you run lab up.",
 };
 
 pub const IDENTITY: Entry = Entry {

@@ -385,6 +385,10 @@ fn check_names(
         return names.try_for_each(|name| check_name(view, link, name));
     };
 
+    if to.iter().filter_map(Destination::name).any(|name| paths::knows_addresses(view, link, name)) {
+        return Ok(());
+    }
+
     // The neighbor may be missing, because `lab up` connects the ends of a link in any order.
     match names.next() {
         Some(name) if !paths::takes_names(network, emulation) => Err(unknown_addresses(name)),
@@ -394,8 +398,11 @@ fn check_names(
 
 /// Checks that a rule on a wire or a bridge names one of its members, if it names any container.
 fn check_neighbors(view: View<'_>, link: &Link, to: &[Destination]) -> Result<(), Error> {
-    let is_neighbor =
-        |name| is_named_already(link, name) || paths::networks_of(view, name).contains(&link.network);
+    let is_neighbor = |name| {
+        is_named_already(link, name)
+            || paths::networks_of(view, name).contains(&link.network)
+            || paths::knows_addresses(view, link, name)
+    };
     match names(to).next() {
         Some(name) if !has_addresses(view, &link.network) && !names(to).any(is_neighbor) => {
             Err(unknown_addresses(name))

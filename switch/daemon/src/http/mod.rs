@@ -40,6 +40,7 @@ mod networks;
 mod nodes;
 mod observe;
 mod relay;
+mod routing;
 mod stream;
 
 /// Timeout for a client to send the request line and headers.
@@ -182,6 +183,7 @@ fn router(control: Control) -> Router {
             post(links::set_rules).delete(links::remove_rule),
         )
         .route("/containers/{container}/interfaces/{place}/link", post(links::set_link))
+        .route("/containers/{container}/routing", put(routing::set))
         .route("/containers/{container}/start", post(containers::start))
         .route("/containers/{container}/stop", post(containers::stop))
         .route("/containers/{container}/restart", post(containers::restart))
@@ -208,6 +210,7 @@ fn router(control: Control) -> Router {
         .route("/impairments/set", post(links::set_all))
         .route("/impairments/remove", post(links::remove_all))
         .route("/impairments/files/{digest}", put(links::upload))
+        .route("/labs/{lab}/addresses", get(routing::addresses).put(routing::set_addresses))
         .route("/capture", get(observe::capture))
         .route("/capture/{number}", delete(observe::end_capture))
         .route("/drops", get(observe::drops))

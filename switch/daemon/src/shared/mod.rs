@@ -27,6 +27,7 @@ use feed::Feed;
 use impairment_files::ImpairmentFiles;
 use keys::Keys;
 use launches::Launches;
+use link_addresses::StoredLinkAddresses;
 use observed::Observed;
 use overlay_subnets::OverlaySubnets;
 use overridden_netem::OverriddenNetem;
@@ -64,6 +65,7 @@ pub mod impairment_files;
 pub mod keys;
 pub mod launches;
 pub mod lease_file;
+mod link_addresses;
 mod observed;
 pub mod overlay_subnets;
 pub mod overridden_netem;
@@ -107,6 +109,7 @@ pub struct Daemon {
     pub docker_host: DockerHost,
     pub impairment_files: ImpairmentFiles,
     pub overridden_netem: OverriddenNetem,
+    pub link_addresses: StoredLinkAddresses,
     pub restarts: Restarts,
     pub waits: Waits,
     pub launches: Launches,
@@ -174,6 +177,7 @@ impl Daemon {
             docker_host: DockerHost::load(&config.data_dir, &state, shared.as_deref()),
             impairment_files: ImpairmentFiles::new(&config.data_dir),
             overridden_netem: OverriddenNetem::load(&config.data_dir),
+            link_addresses: StoredLinkAddresses::load(&config.data_dir),
             disk: Disk::new(&config.data_dir, Arc::clone(cluster.problems())),
             config,
             dataplane,
@@ -326,6 +330,7 @@ impl Daemon {
             outages: self.observed.outages.load_full(),
             foreign_routes: Arc::clone(&lock(&self.observed.foreign_routes)),
             dns_proxies: self.observed.dns_proxies.load_full(),
+            link_addresses: self.link_addresses.get(),
             starting: Arc::clone(&lock(&self.starting)),
         }
     }

@@ -12,7 +12,7 @@ use vswitch_proto::command::{
     Destination, Direction, Driver, Impairment, ImpairmentRule, NetworkKind, list_destinations,
 };
 use vswitch_proto::id::{ContainerId, Name, NetworkId};
-use vswitch_state::impairment_rules::{addresses_by_name, name_in_rules, names_of_lease};
+use vswitch_state::impairment_rules::{addresses_by_name, link_addresses, name_in_rules, names_of_lease};
 use vswitch_state::{Network, View};
 
 use super::layers::{self, Layers};
@@ -72,6 +72,19 @@ pub fn takes_names(network: &Network, emulation: &Emulation) -> bool {
     network.kind == NetworkKind::Wire || is_local_bridge(network) && emulation.only_cuts()
 }
 
+/// Whether a link is one of a lab's, and the lab's topology file gives addresses to the node with this name.
+pub fn knows_addresses(view: View<'_>, link: &Link, name: &Name) -> bool {
+    view.network(&link.network).is_some_and(|network| !has_names(network))
+        && !link_addresses(view, &link.record, name).is_empty()
+}
+
+/// Whether a rule on a link covers a peer through the addresses from the topology file. They are not enough to cut off a neighbor,
+/// which would still receive multicast.
+fn covers_by_address(view: View<'_>, link: &Link, peer: &Peer<'_>, impairment: &Impairment) -> bool {
+    knows_addresses(view, link, peer.name)
+        && !(impairment.is_partition() && peer.networks.contains(&link.network))
+}
+
 fn is_local_bridge(network: &Network) -> bool {
     network.kind == NetworkKind::Unaddressed && network.driver == Driver::Bridge
 }
@@ -104,7 +117,9 @@ pub fn to_cover<'a>(
         let applies = has_names(network) || takes_names(network, emulation);
         let mut is_named = applies && link.rules.iter().any(|rule| rule.to == to);
         for peer in &peers {
-            if applies && (is_awaited(link, peer) || peer.networks.contains(&network.id)) {
+            if applies && (is_awaited(link, peer) || peer.networks.contains(&network.id))
+                || covers_by_address(view, link, peer, &emulation.impairment)
+            {
                 covered.insert(peer.name);
                 is_named = true;
             }
@@ -137,14 +152,17 @@ pub fn to_cover<'a>(
 fn check_links(view: View<'_>, sender: &Links, peer: &Peer<'_>, emulation: &Emulation) -> Result<(), Error> {
     let impairment = &emulation.impairment;
     let is_direct = |network: &Network| peer.networks.contains(&network.id);
-    let is_covered = |network: &Network| is_direct(network) && takes_names(network, emulation);
+    let is_covered = |link: &Link, network: &Network| {
+        is_direct(network) && takes_names(network, emulation)
+            || covers_by_address(view, link, peer, impairment)
+    };
 
     let mut links = links_toward(view, sender, peer, true);
-    let has_covered = links.iter().any(|(_, network)| is_covered(network));
+    let has_covered = links.iter().any(|(link, network)| is_covered(link, network));
     let is_evaded = has_covered && impairment.is_partition() && share_engine_bridge(view, sender, peer);
     if !is_evaded {
         // Beside a direct path, one through routers gets only a warning, because it may not be in use.
-        links.retain(|(_, network)| !is_covered(network) && (is_direct(network) || !has_covered));
+        links.retain(|(link, network)| !is_covered(link, network) && (is_direct(network) || !has_covered));
         links.retain(|(link, network)| !is_blocked(view, link, network, peer));
     }
     if links.is_empty() {
@@ -359,7 +377,7 @@ fn is_blocked(view: View<'_>, link: &Link, network: &Network, peer: &Peer<'_>) -
     let is_named = blocked_destinations(link).any(|to| *to == name);
     if !has_names(network) {
         if !peer.networks.contains(&network.id) {
-            return blocks_address(link);
+            return blocks_address(link) || is_named && knows_addresses(view, link, peer.name);
         }
         return is_named
             || blocks_address(link) && MULTICAST.iter().all(|groups| blocks_by_prefix(link, groups));
@@ -385,6 +403,7 @@ pub fn skipped_links(
     for peer in &peers(view, sender, to) {
         let mut links = links_toward(view, sender, peer, true);
         links.retain(|(_, network)| !peer.networks.contains(&network.id));
+        links.retain(|(link, _)| !knows_addresses(view, link, peer.name));
         warnings.extend(link_warnings(view, sender, peer, &links, impairment));
     }
 
@@ -458,6 +477,7 @@ pub fn missed_names(view: View<'_>, sender: &Links, one: &Selected<'_>) -> Vec<S
     let has_addresses = view.network(&one.link.network).is_some_and(has_names);
     let mut peers = peers(view, sender, &one.to);
     peers.retain(|peer| !peer.networks.is_empty() && !peer.networks.contains(&one.link.network));
+    peers.retain(|peer| !knows_addresses(view, one.link, peer.name));
 
     let warning = |peer: &Peer<'_>| {
         if !has_addresses {
