@@ -175,6 +175,38 @@ fn values_with_several_lines_stay_off_the_command_line(bench: &Bench<'_>) {
     bench.ctl(&["lab", "down", FILE], 0, &[]);
 }
 
+/// The nodes lack `NET_ADMIN`, so they could not configure themselves.
+fn addresses_routes_and_names_come_from_the_file(bench: &Bench<'_>) {
+    let up = |keys: &str| {
+        let nodes = "{a: {}, r: {network-mode: none}, b: {}}";
+        let links =
+            format!("[{{endpoints: ['a:eth1', 'r:eth1']}}, {{endpoints: ['r:eth2', 'b:eth1'], {keys}}}]");
+        let text = format!(
+            "name: x\nroutes: auto\ntopology: {{defaults: {DEFAULTS}, nodes: {nodes}, links: {links}}}"
+        );
+        fs::write(
+            bench.lab.path(FILE),
+            text.replace("privileged: false", "privileged: false, cap-add: [NET_RAW]"),
+        )
+        .unwrap();
+        bench.assert_unchanged_by(&["lab", "up", FILE]);
+    };
+    let ping = || bench.run(&[bench.engine, "exec", "clab-x-a", "ping", "-c", "1", "-W", "5", "b"]).stdout;
+
+    up("");
+    assert_says(&ping(), &["from 198.19.2.2:", "ttl=63"]);
+    up("ipv4: [10.0.0.1/24, 10.0.0.2/24]");
+    assert_says(&ping(), &["from 10.0.0.2:", "ttl=63"]);
+    assert_says(
+        &bench.ctl(&["lab", "run", "-t", FILE, "a", "getent", "hosts", "b"], 0, &[]).stdout,
+        &["10.0.0.2"],
+    );
+
+    bench.engine(&["restart", "-t0", "clab-x-a"]);
+    wait_until("the restored node reaches b", ping, |output| output.contains("from 10.0.0.2:"));
+    bench.ctl(&["lab", "down", FILE], 0, &[]);
+}
+
 /// The flag that selects the daemon of [`start_daemon`].
 const OTHER: &str = "--host=unix:///tmp/other.sock";
 
@@ -269,6 +301,7 @@ fn check(lab: &Lab, engine: &str, flags: &str) {
     a_new_image_never_deletes_a_volume(&bench);
     failed_jobs_and_commands_are_errors(&bench);
     values_with_several_lines_stay_off_the_command_line(&bench);
+    addresses_routes_and_names_come_from_the_file(&bench);
     a_daemon_spares_the_nodes_of_another(&bench);
     labs_with_the_same_names_get_their_own_networks(&bench);
     bench.assert_nothing_is_left();

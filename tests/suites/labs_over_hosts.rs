@@ -250,6 +250,18 @@ fn assert_older_host_runs_what_it_supports(first: &Host, ssh: &Ssh<'_>) {
         write(first, &SLOW.replace("b: {", &format!("b: {{{key}, ")));
         assert_says(&ssh.ctl(&["lab", "up", FILE]).stderr, &["older vswitchctl", "'rootfs: /' for node b"]);
     }
+
+    set_revision(8);
+    for (text, keys) in [
+        (format!("routes: auto{SLOW}"), "'routes: auto' for node b"),
+        (
+            SLOW.replace("'b:eth1']", "'b:eth1'], ipv4: ['', 192.0.2.2/24]"),
+            "ipv4 or ipv6 on a link for node b",
+        ),
+    ] {
+        write(first, &text);
+        assert_says(&ssh.ctl(&["lab", "up", FILE]).stderr, &["older vswitchctl", keys]);
+    }
     write(first, SLOW);
 }
 

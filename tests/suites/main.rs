@@ -85,6 +85,7 @@ mod lab_images;
 mod lab_impairments;
 mod lab_links;
 mod lab_outcome;
+mod lab_routes;
 mod lab_vms;
 mod lab_work;
 mod labs;

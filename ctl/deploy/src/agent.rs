@@ -33,6 +33,7 @@ use crate::discovery::Discovery;
 use crate::engine::{Engine, default_runtime, installed};
 use crate::file::check;
 use crate::json_lines::{line, receive};
+use crate::link_addresses::{self, HostsFile};
 use crate::partitions::Partition;
 use crate::protocol::{Definition, Hello, HostState, Request, Response};
 use crate::remote_nodes::{self, RemoteNodes};
@@ -245,6 +246,10 @@ impl Agent {
         if !self.is_quick {
             discovery.inspect_builtin(&self.client).await?;
         }
+        if let Some(lab) = lab.filter(|_| !self.is_quick) {
+            discovery.has_addresses =
+                link_addresses::add_to(&self.client, lab.as_str(), &mut discovery.statuses).await?;
+        }
 
         if let Some(directory) = &self.directory {
             directory.records.update(&discovery.statuses)?;
@@ -374,6 +379,9 @@ impl Agent {
             // There are no such files if the lab never came up.
             let _ = std::fs::remove_file(directory.watcher());
             let _ = std::fs::remove_file(directory.watcher_log());
+            HostsFile::of(directory.path()).remove();
+            // A full disk must not prevent `lab down`, and the next `lab up` replaces a list that remains.
+            let _ = link_addresses::store(&self.client, lab.as_str(), &[]).await;
             directory.records.update(&[])?;
             directory.records.find_lost_links(&mut []);
             if directory.kept_impairments().owner().is_none() {

@@ -37,6 +37,7 @@ use crate::remove::Remover;
 use crate::vm::nodes::Vms;
 use crate::{RunParser, about, engine_env, node_timeout};
 
+mod addresses;
 mod impairments;
 
 /// Time for which a new node must keep running to count as started.
@@ -139,10 +140,13 @@ impl Creator {
             Step::Connect(name, networks) => (name, self.add_links(node(name), networks, remover).await),
             Step::Restore(name) => (name, self.restore(node(name), remover).await),
             Step::Impair(name, networks) => (name, self.impair(node(name), networks, remover).await),
+            Step::Route(name) => (name, self.route(node(name)).await),
             Step::Exec(name) => (name, self.exec(node(name)).await),
             Step::AwaitHealth(name) => (name, self.interruptible(self.await_health(node(name))).await?),
             Step::AwaitExit(name) => (name, self.interruptible(self.await_exit(node(name))).await?),
             Step::Finish(name) => (name, self.finish(node(name)).await),
+            Step::RecordAddresses => return self.record_addresses().await,
+            Step::PruneAddresses => return self.prune_addresses().await,
             Step::AddNetwork(name) => return self.add_network(name).await,
             Step::AddManagement => return self.add_management().await,
             Step::RemoveNode(name) => {
@@ -409,6 +413,7 @@ impl Creator {
             if !self.names.is_empty() {
                 words.insert(1, format!("--label={}={}", labels::NAMES, self.names));
             }
+            words.splice(1..1, self.hosts_flags(node));
 
             // A partition must be in place before the node's command can send anything.
             let has_kept = !self.kept.get(&node.name)?.is_empty();
@@ -461,6 +466,7 @@ impl Creator {
     async fn run_in_engine(&self, node: &Node, joined: Option<&str>) -> Result<String, Failure> {
         let socket = self.socket.get_or_try_init(|| own_socket(&self.client)).await?;
         let mut flags = vec![format!("--label={}={socket}", labels::SOCKET)];
+        flags.extend(self.hosts_flags(node));
 
         let env = engine_env::for_command(node);
         flags.extend(env.keys().map(|name| format!("--env={name}")));
@@ -640,6 +646,9 @@ impl Creator {
 
         if commands.is_empty() {
             return Ok(());
+        }
+        if self.lab.addressing.has_node(&node.name) {
+            self.route(node).await?;
         }
         self.run_commands(node, &self.container(node).await?, commands).await?;
         self.finish(node).await

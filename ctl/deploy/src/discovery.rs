@@ -36,6 +36,9 @@ pub struct NodeStatus {
     pub state: String,
     pub ipv4_address: String,
     pub ipv6_address: String,
+    /// The addresses on the node's links, with their prefix lengths.
+    #[serde(default)]
+    pub link_addresses: Vec<String>,
     pub file: String,
     /// The node's host: its name in the cluster, or the name given in the topology file.
     pub host: String,
@@ -43,6 +46,9 @@ pub struct NodeStatus {
     pub digest: String,
     #[serde(skip)]
     pub settings: String,
+    /// Path of the lab's hosts file, if the node has mounted it.
+    #[serde(skip)]
+    pub hosts_file: Option<String>,
     #[serde(skip)]
     pub is_ready: bool,
     #[serde(skip)]
@@ -126,6 +132,8 @@ pub struct Discovery {
     pub statuses: Vec<NodeStatus>,
     /// The networks for links and bridges, with their summaries.
     pub networks: BTreeMap<Name, String>,
+    /// See [`Found::has_addresses`].
+    pub has_addresses: bool,
 }
 
 impl Discovery {
@@ -303,7 +311,11 @@ impl Discovery {
             };
             (status.node.clone(), there)
         };
-        Found { nodes: self.statuses.iter().map(node).collect(), networks: self.networks.clone() }
+        Found {
+            nodes: self.statuses.iter().map(node).collect(),
+            networks: self.networks.clone(),
+            has_addresses: self.has_addresses,
+        }
     }
 }
 
@@ -355,6 +367,7 @@ impl NodeStatus {
             file: label(labels, labels::FILE),
             digest: label(labels, labels::DIGEST),
             settings: label(labels, labels::SETTINGS),
+            hosts_file: labels.get(labels::HOSTS_FILE).cloned(),
             is_own: true,
             ..NodeStatus::default()
         }

@@ -32,6 +32,7 @@ mod impairment_files;
 pub mod impairments;
 mod json_lines;
 mod kept_impairments;
+mod link_addresses;
 mod names;
 mod node_files;
 mod other_daemons;
@@ -60,6 +61,7 @@ pub use down::down;
 pub use engine::{Engine, Runtime};
 pub use file::LabFile;
 pub use impairment_files::{ImpairmentFiles, upload_impairment_file};
+pub use link_addresses::resolve_remote_destinations;
 pub use names::{
     containers, name_in_rules, refuse_node_as_id, resolve_destinations, resolve_either_end, resolve_links,
     resolve_node,

@@ -45,6 +45,11 @@ impl Records {
         Records { directory: labs.join(lab.as_str()).join("nodes") }
     }
 
+    /// Returns the lab's state directory.
+    pub fn lab_directory(&self) -> &Path {
+        self.directory.parent().expect("the records are in a subdirectory")
+    }
+
     /// Returns the run that is recorded for a node's container, unless the record is about an earlier container of that name.
     fn run(&self, status: &NodeStatus) -> Option<String> {
         let run = fs::read_to_string(self.directory.join(name_of(status))).ok();

@@ -4,13 +4,14 @@ use vswitch_cli::failure::{CONFLICT, Failure};
 use vswitch_lab::{HostName, Lab};
 
 use crate::coordinator::Coordinator;
-use crate::protocol::{Hello, PRIVILEGES_REVISION};
+use crate::protocol::{ADDRESSES_REVISION, Hello, PRIVILEGES_REVISION};
 
 /// Names a setting in a host's part of a lab that needs a certain revision of the protocol.
 type FindSetting = fn(&Lab, &HostName) -> Option<String>;
 
 /// The revisions that added settings, each with the function that finds them.
-const SETTINGS: &[(u32, FindSetting)] = &[(PRIVILEGES_REVISION, privileges_or_host_root)];
+const SETTINGS: &[(u32, FindSetting)] =
+    &[(PRIVILEGES_REVISION, privileges_or_host_root), (ADDRESSES_REVISION, addresses_or_routes)];
 
 /// Fails if a host would ignore or could not apply one of the lab's settings.
 pub fn check(lab: &Lab, coordinator: &Coordinator, here: &Hello) -> Result<(), Failure> {
@@ -24,6 +25,12 @@ pub fn check(lab: &Lab, coordinator: &Coordinator, here: &Hello) -> Result<(), F
         }
     }
     Ok(())
+}
+
+fn addresses_or_routes(lab: &Lab, host: &HostName) -> Option<String> {
+    let node = lab.nodes.values().find(|node| node.host.as_ref() == Some(host) && lab.is_addressed(node))?;
+    let keys = if lab.addressing.has_routes { "'routes: auto'" } else { "ipv4 or ipv6 on a link" };
+    Some(format!("{keys} for node {}", node.name))
 }
 
 fn privileges_or_host_root(lab: &Lab, host: &HostName) -> Option<String> {

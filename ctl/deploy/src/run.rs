@@ -2,7 +2,7 @@
 
 use std::io::ErrorKind;
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use vswitch_cli::client::{Call, Client};
@@ -44,7 +44,8 @@ pub async fn run(
         return Err(refused(FAILED, "is not among the processes visible here; run this where vswitchd runs"));
     }
 
-    visit_network(pid.cast_signed(), resolv_conf.as_deref(), warn).map_err(|error| match error.kind() {
+    let hosts = status.hosts_file.as_deref().map(Path::new);
+    visit_network(pid.cast_signed(), resolv_conf.as_deref(), hosts, warn).map_err(|error| match error.kind() {
         // Under a rootless `lab run`, this process is root in one node's user namespace, which has no power over the others.
         ErrorKind::PermissionDenied if nix::unistd::geteuid().is_root() => refused(
             FAILED,

@@ -203,7 +203,9 @@ impl Watcher {
         // A node that fails or hangs must not keep the other nodes from being restored.
         let mut failed = BTreeSet::new();
         for step in plan::restore(lab, &state.found).into_iter().flatten() {
-            let (Step::Restore(node) | Step::Exec(node) | Step::Finish(node)) = step.clone() else {
+            let (Step::Restore(node) | Step::Route(node) | Step::Exec(node) | Step::Finish(node)) =
+                step.clone()
+            else {
                 continue;
             };
             if failed.contains(&node) {

@@ -35,6 +35,9 @@ pub struct Extras {
     /// Whether a node without an image has an explicit `privileged: true`. The key's default applies only to nodes with images.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_host_privileges: bool,
+    /// Whether the node mounts the [hosts file](crate::addresses::Addressing::hosts_file) of a lab with `routes: auto`.
+    #[serde(rename = "routes", default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_lab_hosts: bool,
 }
 
 /// The keys whose values are passed to a flag of `run` unchanged.
@@ -88,6 +91,7 @@ impl Extras {
             flags: flags.collect(),
             vm: None,
             has_host_privileges: false,
+            has_lab_hosts: false,
             dns,
             aliases: aliases.collect::<Result<_, _>>()?,
             healthcheck: Healthcheck::new(settings)?,

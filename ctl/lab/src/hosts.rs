@@ -147,6 +147,7 @@ impl Lab {
             networks: networks.map(own).collect(),
             links: Vec::new(),
             copies: self.copies.clone(),
+            addressing: self.addressing.clone(),
         }
     }
 

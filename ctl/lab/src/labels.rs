@@ -41,6 +41,9 @@ pub const OWN_MANAGEMENT: &str = "lab.own-management";
 /// Label that holds a comma-separated list of the container engines that the lab uses.
 pub const RUNTIMES: &str = "lab.runtimes";
 
+/// Label that holds the path of the lab's hosts file, in a node that has mounted it.
+pub const HOSTS_FILE: &str = "lab.hosts-file";
+
 /// Label that marks a node that [runs a bridge](crate::bridges).
 pub const BRIDGE: &str = "lab.bridge";
 

@@ -6,13 +6,14 @@
 //! 1. [`variables`] expands environment variables.
 //! 2. [`yaml`] parses the text into a tree that records the position of every value.
 //! 3. [`levels`] checks the keys and merges inherited settings.
-//! 4. [`node`], [`links`] and [`topology`] interpret the nodes and links.
+//! 4. [`node`], [`links`] and [`topology`] interpret the nodes and links, and [`addresses`] numbers the links.
 //!
 //! [`run_args`] converts a node to arguments for `docker run`, `podman run` or `vswitchctl run`. [`limits`] defines the size limits
 //! for files.
 #![forbid(unsafe_code)]
 #![deny(clippy::disallowed_methods)]
 
+pub mod addresses;
 pub mod bridges;
 pub mod change;
 pub mod env_file;

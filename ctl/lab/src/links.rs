@@ -9,6 +9,7 @@ use sha2::{Digest, Sha256};
 use vswitch_proto::command::{Destination, Impairment, ImpairmentRule};
 use vswitch_proto::id::{InterfaceName, MacAddr, Name};
 
+use crate::addresses::{Given, read_for_ends};
 use crate::hosts::HostName;
 use crate::levels::unknown;
 use crate::limits::NETWORKS_MAX;
@@ -120,12 +121,13 @@ pub const OVERLAY: &str = " overlay";
 /// One end of a link as it is written in the topology file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
-    place: Place,
+    pub(crate) place: Place,
     pub node: String,
     /// Name of the interface. It need not be valid for a bridge, which has no interfaces.
     pub interface: String,
     mac: Option<MacAddr>,
     pub netem: Option<Netem>,
+    pub(crate) addresses: Given,
 }
 
 impl Endpoint {
@@ -332,7 +334,7 @@ fn check(nodes: &BTreeMap<String, Node>, name: &str, interface: &str, place: Pla
 const KEYS: &[&str] = &["endpoints", "mtu", "type", "labels", "vars", "ipv4", "ipv6", "netem"];
 
 /// The keys of links and endpoints that have no effect.
-const IGNORED_KEYS: &[&str] = &["labels", "vars", "ipv4", "ipv6"];
+const IGNORED_KEYS: &[&str] = &["labels", "vars"];
 
 /// Reads a link.
 ///
@@ -344,6 +346,7 @@ pub fn link(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<Link, Problem> {
     let mut ends = Vec::new();
     let entries = yaml.into_map("a link")?;
     let mut impairments = None;
+    let mut addresses = Vec::new();
 
     let mut kind = "veth".to_owned();
     if let Some(Entry { value: Yaml { place, value: Value::Text(text) }, .. }) =
@@ -385,7 +388,7 @@ pub fn link(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<Link, Problem> {
                 mtu = Some(text.parse().ok().filter(fits).ok_or_else(bad)?);
             }
             "type" | "labels" | "vars" => {}
-            "ipv4" | "ipv6" => warnings.push(addresses(place)),
+            "ipv4" | "ipv6" => addresses.push((key, value)),
             _ => warnings.push(unknown(place, &key, "a link", KEYS.iter().copied(), IGNORED_KEYS)),
         }
     }
@@ -401,11 +404,8 @@ pub fn link(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<Link, Problem> {
         }
     }
 
+    addresses.into_iter().for_each(|(key, yaml)| read_for_ends(&key, yaml, &mut ends));
     Ok(Link { place, mtu, ends })
-}
-
-fn addresses(place: Place) -> Problem {
-    Problem::at(place, "link addresses are ignored; set them with exec")
 }
 
 const ENDPOINT_KEYS: &[&str] = &["node", "interface", "mac", "labels", "vars", "ipv4", "ipv6", "netem"];
@@ -417,6 +417,7 @@ fn endpoint(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<Endpoint, Problem
     let mut interface = String::new();
     let mut mac = None;
     let mut netem = None;
+    let mut addresses = Given::default();
 
     if let Value::Text(text) = &yaml.value {
         let parts = text.split_once(':').unwrap_or((text, ""));
@@ -434,7 +435,7 @@ fn endpoint(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<Endpoint, Problem
                 }
                 "netem" => netem = netem::read(value, warnings)?,
                 "labels" | "vars" => {}
-                "ipv4" | "ipv6" => warnings.push(addresses(place)),
+                "ipv4" | "ipv6" => addresses.read(&key, value),
                 _ => warnings.push(unknown(
                     place,
                     &key,
@@ -449,5 +450,5 @@ fn endpoint(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<Endpoint, Problem
     if node.is_empty() || interface.is_empty() {
         return Err(Problem::at(place, "a link endpoint must be written as NODE:INTERFACE, such as r1:eth1"));
     }
-    Ok(Endpoint { place, node, interface, mac, netem })
+    Ok(Endpoint { place, node, interface, mac, netem, addresses })
 }

@@ -29,6 +29,9 @@ pub struct Found {
     pub nodes: BTreeMap<String, FoundNode>,
     /// Networks with their [summaries](crate::Network::summary).
     pub networks: BTreeMap<Name, String>,
+    /// Whether an earlier `lab up` has [recorded](Step::RecordAddresses) addresses on this host.
+    #[serde(default)]
+    pub has_addresses: bool,
 }
 
 impl Found {
@@ -101,6 +104,12 @@ pub enum Step {
     Restore(String),
     /// Gives a node's interfaces on these networks the impairment and the rules that the topology file has for them.
     Impair(String, Vec<Name>),
+    /// Makes the addresses of the lab's links known on this host, beside those that the nodes may still have.
+    RecordAddresses,
+    /// Gives a node its addresses and routes, in place of those from an earlier file.
+    Route(String),
+    /// Forgets the addresses that are no longer in the file.
+    PruneAddresses,
     /// Runs a node's `exec` commands.
     Exec(String),
     /// Waits until a node is healthy.
@@ -133,6 +142,11 @@ impl Lab {
     pub fn links_of(&self, node: &str) -> BTreeMap<&Name, &End> {
         let networks = self.networks.iter();
         networks.filter_map(|(name, network)| network.ends.get(node).map(|end| (name, end))).collect()
+    }
+
+    /// Whether `ipv4`, `ipv6` or `routes` affects a node.
+    pub fn is_addressed(&self, node: &Node) -> bool {
+        node.extras.has_lab_hosts || self.addressing.has_node(&node.name)
     }
 }
 
@@ -243,8 +257,10 @@ fn for_host(lab: &Lab, found: &Found, is_starting: bool, last_round: usize) -> P
 
     let old_networks = found.networks.keys().filter(|name| !is_there(name)).cloned().map(Step::RemoveNetwork);
     let networks = lab.networks.keys().filter(|name| !is_there(name)).cloned().map(Step::AddNetwork);
+    let has_addresses = found.has_addresses || lab.nodes.values().any(|node| lab.is_addressed(node));
     let mut plan = vec![
         steps(images(own()), Step::Fetch),
+        Vec::from_iter(has_addresses.then_some(Step::RecordAddresses)),
         gone.into_iter().chain(changes.iter().filter_map(disconnect)).collect(),
         old_networks.chain(leaves_management.then_some(Step::RemoveManagement)).collect(),
         needs_management.then_some(Step::AddManagement).into_iter().chain(networks).collect(),
@@ -252,10 +268,11 @@ fn for_host(lab: &Lab, found: &Found, is_starting: bool, last_round: usize) -> P
 
     let mut rounds = vec![Round::default(); last_round + 1];
     lab.nodes.values().for_each(|node| add_to_rounds(&mut rounds, lab, node, found, &changes[&node.name]));
-    for Round { waits, addressed, nodes, joined, impairments, commands } in rounds {
-        plan.extend([waits, addressed, nodes, joined, impairments, commands]);
+    for Round { waits, addressed, nodes, joined, impairments, routes, commands } in rounds {
+        plan.extend([waits, addressed, nodes, joined, impairments, routes, commands]);
     }
 
+    plan.push(Vec::from_iter(found.has_addresses.then_some(Step::PruneAddresses)));
     plan.push(steps(own().chain(restored()), Step::Finish));
     plan
 }
@@ -270,6 +287,8 @@ struct Round {
     /// Starts the nodes that share the network namespace of another container.
     joined: Vec<Step>,
     impairments: Vec<Step>,
+    /// Sets the addresses last, so that no packet crosses a link before it is impaired.
+    routes: Vec<Step>,
     commands: Vec<Step>,
 }
 
@@ -295,6 +314,13 @@ fn add_to_rounds(rounds: &mut [Round], lab: &Lab, node: &Node, found: &Found, ch
     let networks = impairment_changes(lab, node, found, change);
     round.impairments.extend((!networks.is_empty()).then(|| Step::Impair(name(), networks)));
 
+    let runs = is_new || found.nodes.get(&node.name).is_some_and(|there| there.is_running);
+    let may_have_addresses =
+        found.has_addresses && node.kind == Kind::Linux && !lab.links_of(&node.name).is_empty();
+    if runs && (lab.addressing.has_node(&node.name) || may_have_addresses) {
+        round.routes.push(Step::Route(name()));
+    }
+
     if is_new || *change == Change::Restore {
         let has_commands = !node.exec.is_empty() || node.commands_at(Moment::BeforeExec).next().is_some();
         rounds[startup.exec_round].commands.extend(has_commands.then(|| Step::Exec(name())));
@@ -317,7 +343,13 @@ pub fn restore(lab: &Lab, found: &Found) -> Plan {
     let is_restored =
         |node: &&Node| Change::of(lab, node, found, false) == Change::Restore && !is_shared(node);
     let nodes: Vec<&Node> = lab.nodes.values().filter(is_restored).collect();
-    [Step::Restore, Step::Exec, Step::Finish].map(|step| steps(nodes.iter().copied(), step)).into()
+    let all = || nodes.iter().copied();
+    vec![
+        steps(all(), Step::Restore),
+        steps(all().filter(|node| lab.addressing.has_node(&node.name)), Step::Route),
+        steps(all(), Step::Exec),
+        steps(all(), Step::Finish),
+    ]
 }
 
 fn steps<'a>(nodes: impl Iterator<Item = &'a Node>, step: fn(String) -> Step) -> Vec<Step> {

@@ -9,6 +9,7 @@ use sha2::{Digest, Sha256};
 use vswitch_proto::address::Prefix;
 use vswitch_proto::id::{InterfaceName, Name};
 
+use crate::addresses::{self, Addressing};
 use crate::hosts::Copies;
 use crate::levels::{Level, Text, hyphenated, unknown};
 use crate::limits::{NAME_BYTES_MAX, NODES_MAX, SETTINGS_BYTES_MAX, SETTINGS_WORDS_MAX};
@@ -31,6 +32,8 @@ pub struct Lab {
     pub links: Vec<Vec<Endpoint>>,
     /// Location of the bind-mounted files copied to this host. Set only if the lab was started from another host.
     pub copies: Option<Copies>,
+    #[serde(default)]
+    pub addressing: Addressing,
 }
 
 /// Settings of the management network, which nodes are connected to on eth0. Several labs can share it.
@@ -181,7 +184,16 @@ pub fn read(text: &str, environment: &Environment<'_>) -> Result<(Lab, Vec<Probl
 
     let endpoints = links.iter().map(|link| link.ends.clone()).collect();
     let networks = networks(&name, &nodes, links)?;
-    let mut lab = Lab { name, management: file.management, nodes, networks, links: endpoints, copies: None };
+    let mut lab = Lab {
+        name,
+        management: file.management,
+        nodes,
+        networks,
+        links: endpoints,
+        copies: None,
+        addressing: Addressing::default(),
+    };
+    addresses::assign(&mut lab, file.has_routes, &mut warnings)?;
     match file.is_encrypted {
         Some(true) => lab.encrypt(),
         Some(false) => lab.decline_encryption(),
@@ -206,11 +218,12 @@ struct File {
     name: Text,
     prefix: Option<String>,
     is_encrypted: Option<bool>,
+    has_routes: bool,
     management: Management,
     topology: Topology,
 }
 
-const KEYS: &[&str] = &["name", "prefix", "encrypted", "mgmt", "topology", "settings", "debug"];
+const KEYS: &[&str] = &["name", "prefix", "encrypted", "routes", "mgmt", "topology", "settings", "debug"];
 const IGNORED_KEYS: &[&str] = &["settings", "debug"];
 
 impl File {
@@ -218,6 +231,7 @@ impl File {
         let mut name = None;
         let mut prefix = None;
         let mut is_encrypted = None;
+        let mut has_routes = false;
         let mut topology = None;
         let mut management = Management::read(Vec::new(), warnings)?;
 
@@ -229,6 +243,7 @@ impl File {
                     let text = Text { place: value.place, text: value.into_text(&key)? };
                     is_encrypted = Some(boolean(&key, &text)?);
                 }
+                "routes" => has_routes = addresses::is_automatic(value, warnings)?,
                 "mgmt" => management = Management::read(value.into_map("mgmt")?, warnings)?,
                 "topology" => topology = Some(Topology::read(value, warnings)?),
                 key if IGNORED_KEYS.contains(&key) => {
@@ -244,6 +259,7 @@ impl File {
             name,
             prefix,
             is_encrypted,
+            has_routes,
             management,
             topology: topology.ok_or_else(|| missing("topology"))?,
         })

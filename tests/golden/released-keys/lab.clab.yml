@@ -89,6 +89,8 @@ topology:
       mtu: 1500
       labels: {team: a}
       vars: {cost: 1}
+      ipv4: [10.0.1.1/24, ""]
+      ipv6: ["fd00:1::1/64", "fd00:1::2/64"]
       netem:
         delay: 20ms
         jitter: 1ms
@@ -104,7 +106,7 @@ topology:
         rules: [{to: [10.0.3.0/24], delay: 45ms}]
     - endpoints:
         - {node: a, interface: eth2, mac: "02:00:00:00:00:01", labels: {team: a}, vars: {cost: 1}, netem: {schedule: schedule}}
-        - {node: b, interface: eth2, netem: {trace: trace, codel: true, codel-target: 5ms, codel-interval: 100ms}}
+        - {node: b, interface: eth2, ipv4: 10.0.2.2/24, ipv6: "fd00:2::2/64", netem: {trace: trace, codel: true, codel-target: 5ms, codel-interval: 100ms}}
       mtu: 1500
     - {endpoints: ["a:eth3", "c:eth1"], mtu: 1300, netem: {rate: 10mbit, queue: 64kb}}
     - endpoints: ["guest:eth1", "switch:p1"]

@@ -689,6 +689,7 @@ fn start_in_podman(user: &User<'_>) -> Process {
 /// A lab with images, and a node without one.
 const OWN: &str = "
 name: own
+routes: auto
 mgmt: {network: blue}
 topology:
   groups:
@@ -700,14 +701,11 @@ topology:
       cmd: sleep 100000
   nodes:
     a: {group: images, exec: [ip addr add 192.0.2.1/25 dev eth1]}
-    b:
-      group: images
-      network-mode: none
-      exec: [ip addr add 192.0.2.2/25 dev eth1, ip addr add 192.0.2.129/25 dev eth2]
-    c: {network-mode: none, exec: [ip addr add 192.0.2.130/25 dev eth1]}
+    b: {group: images, network-mode: none}
+    c: {network-mode: none}
   links:
-    - endpoints: ['a:eth1', 'b:eth1']
-    - endpoints: ['b:eth2', 'c:eth1']
+    - {endpoints: ['a:eth1', 'b:eth1'], ipv4: [192.0.2.1/25, 192.0.2.2/25]}
+    - {endpoints: ['b:eth2', 'c:eth1'], ipv4: [192.0.2.129/25, 192.0.2.130/25]}
 ";
 
 fn labs_have_the_users_images(host: &Host, user: &User<'_>, mut daemon: Process) {
@@ -726,7 +724,7 @@ fn labs_have_the_users_images(host: &Host, user: &User<'_>, mut daemon: Process)
     let up = ctl(&["lab", "up", "--runtime=podman", &file]);
     assert_eq!(up.code, 0, "{up:?}");
     let assert_works = || {
-        for (node, address) in [("a", "192.0.2.2"), ("b", "192.0.2.130")] {
+        for (node, address) in [("a", "192.0.2.2"), ("b", "192.0.2.130"), ("a", "c")] {
             let ping = ["lab", "exec", "--name=own", node, "ping", "-c", "1", "-W", "1", address];
             wait_until(&format!("{node} reaches {address}"), || ctl(&ping), |ping| ping.code == 0);
         }

@@ -152,7 +152,6 @@ impl Model {
             if let Some(index) = WIRE_ENDS.iter().position(|end| *end == node) {
                 // Cutting one end of the wire also drops its ARP replies, which must not affect the other direction here.
                 let other = WIRE_ENDS[1 - index];
-                commands.push(format!("ip addr add {}/24 dev eth2", link_address(node, WIRE)));
                 commands.push(format!(
                     "ip neigh replace {} lladdr {} dev eth2",
                     link_address(other, WIRE),
@@ -166,7 +165,13 @@ impl Model {
         });
 
         let links = NODES.map(|node| format!("{{endpoints: ['{node}:eth1', 'sw:{node}']}}"));
-        let ends = WIRE_ENDS.map(|node| format!("{{node: {node}, interface: eth2, mac: '{}'}}", mac(node)));
+        let ends = WIRE_ENDS.map(|node| {
+            format!(
+                "{{node: {node}, interface: eth2, mac: '{}', ipv4: {}/24}}",
+                mac(node),
+                link_address(node, WIRE)
+            )
+        });
         let wire =
             format!("{{endpoints: [{}], netem: {{delay: {}ms}}}}", ends.join(", "), self.file_delay_ms());
         format!(

@@ -21,8 +21,9 @@ use super::{WRITE, api, exported_metrics};
 
 const LIST: &str = "tests/golden/released-names.txt";
 
-/// A topology file that uses every released key.
-const TOPOLOGY: &str = "tests/golden/released-keys/lab.clab.yml";
+/// Topology files that together use every released key.
+const TOPOLOGIES: [&str; 2] =
+    ["tests/golden/released-keys/lab.clab.yml", "tests/golden/released-keys/routes.clab.yml"];
 
 /// Names that only vswitch's own programs and scripts use. `vm supervise`, `vm relay` and `vm proxy` are hidden too, but containers and
 /// SSH configurations store them.
@@ -245,6 +246,6 @@ fn hidden_flags_and_aliases_count_as_present() {
 #[test]
 fn no_released_topology_key_is_gone() {
     let mut check = process::Command::new(binary("vswitchctl"));
-    check.args(["lab", "check", "--strict"]).arg(root().join(TOPOLOGY));
-    Output::of(check, b"").succeeded(TOPOLOGY);
+    check.args(["lab", "check", "--strict"]).args(TOPOLOGIES.map(|file| root().join(file)));
+    Output::of(check, b"").succeeded(TOPOLOGIES);
 }

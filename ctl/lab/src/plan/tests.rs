@@ -89,6 +89,9 @@ fn apply(lab: &Lab, found: &mut Found, step: &Step) {
         | Step::RemoveManagement
         | Step::Exec(_)
         | Step::Impair(..)
+        | Step::RecordAddresses
+        | Step::Route(_)
+        | Step::PruneAddresses
         | Step::AwaitHealth(_)
         | Step::AwaitExit(_) => {}
     }

@@ -117,7 +117,7 @@ the lab. It stops when the lab is removed."
 }
 
 const FIELDS: &str = "Template fields: {{.lab_name}} {{.node}} {{.name}} {{.container_id}} {{.kind}} {{.image}} {{.state}} \
-{{.ipv4_address}} {{.ipv6_address}} {{.file}} {{.host}}";
+{{.ipv4_address}} {{.ipv6_address}} {{.link_addresses}} {{.file}} {{.host}}";
 
 #[derive(Debug, Args)]
 pub struct LabUpArgs {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::MissedTickBehavior;
 use vswitch_deploy::{
     AbsentNodes, ImpairmentFiles, containers, impairments, resolve_destinations, resolve_either_end,
-    resolve_links, upload_impairment_file,
+    resolve_links, resolve_remote_destinations, upload_impairment_file,
 };
 use vswitch_proto::api::{ContainerSummary, Error, Impaired, ImpairmentTarget, SetImpairments};
 use vswitch_proto::command::{Destination, Direction, list_destinations};
@@ -189,10 +189,11 @@ async fn targets(
     let mut targets = Vec::new();
     for link in &links {
         let (container, interface) = link_parts(link);
+        let to = resolve_destinations(all, container, to);
         targets.push(ImpairmentTarget {
             container: container.into(),
             interface: (!interface.is_empty()).then(|| interface.into()),
-            to: resolve_destinations(all, container, to),
+            to: resolve_remote_destinations(client, all, container, to).await?,
         });
     }
     Ok((links, targets))

@@ -16,10 +16,16 @@ use vswitch_sys::userns::UserNs;
 use super::{host_resolver, namespaces, user_changes};
 
 const CGROUPS: &str = "/sys/fs/cgroup";
+const HOSTS: &str = "/etc/hosts";
 
 /// Moves the calling process, which must have one thread, into the network namespace of the process `pid`. The caller keeps its
-/// files, except that /sys shows that network and `resolv_conf` replaces the host's resolver. Failures of those two go to `warn`.
-pub fn visit_network(pid: i32, resolv_conf: Option<&Path>, warn: fn(String)) -> io::Result<()> {
+/// files, except that /sys shows that network, and `resolv_conf` and `hosts` replace the host's. Failures of those go to `warn`.
+pub fn visit_network(
+    pid: i32,
+    resolv_conf: Option<&Path>,
+    hosts: Option<&Path>,
+    warn: fn(String),
+) -> io::Result<()> {
     let network = NetNs::from_file(namespaces::open(pid, "net")?)?;
     if NetNs::current().is_ok_and(|here| here == network) {
         return Ok(());
@@ -40,6 +46,11 @@ pub fn visit_network(pid: i32, resolv_conf: Option<&Path>, warn: fn(String)) -> 
 
     if let Err(error) = replace_sys() {
         warn(format!("/sys shows the host's network interfaces: {error}"));
+    }
+    if let Some(hosts) = hosts
+        && let Err(error) = Tree::of(hosts).and_then(|file| file.cover_read_only(Path::new(HOSTS)))
+    {
+        warn(format!("{HOSTS} lacks the names of the lab's nodes: {error}"));
     }
     if let Some(resolv_conf) = resolv_conf {
         host_resolver::replace(resolv_conf, warn);

@@ -24,6 +24,7 @@ const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 7));
 /// A lab with two images.
 const LAB: &str = "
 name: own
+routes: auto
 topology:
   defaults:
     image: 'busybox:latest'
@@ -34,8 +35,8 @@ topology:
     network-mode: none
   nodes:
     a: {exec: [ip addr add 192.0.2.1/24 dev eth1]}
-    b: {exec: [ip addr add 192.0.2.2/24 dev eth1]}
-  links: [{endpoints: ['a:eth1', 'b:eth1']}]
+    b: {}
+  links: [{endpoints: ['a:eth1', 'b:eth1'], ipv4: [192.0.2.1/24, 192.0.2.2/24]}]
 ";
 
 /// Starts the engine, and imports busybox.
@@ -118,7 +119,7 @@ fn containers_of_a_users_docker_are_in_networks_of_the_cluster() {
     let lab = |args: &[&str]| user.run(&[&["env", &engine, "/mnt/vswitchctl", "lab"], args].concat());
     let up = lab(&["up", "--runtime=docker", &file]);
     assert_eq!(up.code, 0, "{up:?}");
-    let ping = ["exec", "--name=own", "a", "ping", "-c", "1", "-W", "1", "192.0.2.2"];
+    let ping = ["exec", "--name=own", "a", "ping", "-c", "1", "-W", "1", "b"];
     let assert_works = || {
         wait_until("one node reaches the other", || lab(&ping), |ping| ping.code == 0);
         user.waits_for_fast_ports(2);

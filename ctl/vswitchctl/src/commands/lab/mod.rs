@@ -16,6 +16,10 @@ use crate::client::Client;
 use crate::failure::{Failure, print};
 use crate::listing::{ListFormat, Listing};
 
+/// The last column of both tables of nodes. It is left out if the lab has no such addresses.
+const LINK_ADDRESSES: (&str, &str) =
+    ("LINK ADDRESSES", r#"{{if .link_addresses}}{{join .link_addresses ","}}{{else}}-{{end}}"#);
+
 const NODES: Listing = Listing {
     columns: &[
         ("NODE", "{{.node}}"),
@@ -25,6 +29,7 @@ const NODES: Listing = Listing {
         ("IPV4 ADDRESS", "{{if .ipv4_address}}{{.ipv4_address}}{{else}}-{{end}}"),
         ("IPV6 ADDRESS", "{{if .ipv6_address}}{{.ipv6_address}}{{else}}-{{end}}"),
         ("CONTAINER", "{{.name}}"),
+        LINK_ADDRESSES,
     ],
     fields: FIELDS,
     headings: HEADINGS,
@@ -41,13 +46,15 @@ const NODES_OF_HOSTS: Listing = Listing {
         ("STATE", "{{.state}}"),
         ("IPV4 ADDRESS", "{{if .ipv4_address}}{{.ipv4_address}}{{else}}-{{end}}"),
         ("CONTAINER", "{{.name}}"),
+        LINK_ADDRESSES,
     ],
     fields: FIELDS,
     headings: HEADINGS,
     quiet: "{{.node}}",
 };
 
-const FIELDS: &str = "lab_name node name container_id kind image state ipv4_address ipv6_address file host";
+const FIELDS: &str =
+    "lab_name node name container_id kind image state ipv4_address ipv6_address link_addresses file host";
 const HEADINGS: &[(&str, &str)] = &[("name", "CONTAINER")];
 
 const LABS: Listing = Listing {
@@ -167,7 +174,10 @@ async fn exec(client: &Client, args: LabExecArgs) -> Result<u8, Failure> {
 
 fn show(statuses: &[NodeStatus], format: &ListFormat) -> Result<u8, Failure> {
     let is_one = statuses.iter().all(|status| status.host == statuses[0].host);
-    let listing = if is_one { NODES } else { NODES_OF_HOSTS };
+    let mut listing = if is_one { NODES } else { NODES_OF_HOSTS };
+    if statuses.iter().all(|status| status.link_addresses.is_empty()) {
+        listing.columns = &listing.columns[..listing.columns.len() - 1];
+    }
     print(listing.print(format, false, statuses)?)?;
     Ok(0)
 }
