@@ -202,8 +202,8 @@ fn addresses_routes_and_names_come_from_the_file(bench: &Bench<'_>) {
         &["10.0.0.2"],
     );
 
-    bench.engine(&["restart", "-t0", "clab-x-a"]);
-    wait_until("the restored node reaches b", ping, |output| output.contains("from 10.0.0.2:"));
+    bench.engine(&["restart", "-t0", "clab-x-r"]);
+    wait_until("the restored router forwards", ping, |output| output.contains("from 10.0.0.2:"));
     bench.ctl(&["lab", "down", FILE], 0, &[]);
 }
 
