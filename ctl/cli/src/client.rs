@@ -138,10 +138,10 @@ fn without_access(socket: &Path) -> String {
     match Group::from_gid(Gid::from_raw(group)) {
         Ok(Some(Group { name, .. })) if group != 0 => {
             format!(
-                "use sudo, or join the socket's group (equivalent to root access) and log in again: sudo usermod -aG {name} $USER"
+                "start your own daemon with vswitchd --detach, use sudo, or join the socket's group (equivalent to root access) and log in again: sudo usermod -aG {name} $USER"
             )
         }
-        _ => "use sudo".into(),
+        _ => "start your own daemon with vswitchd --detach, or use sudo".into(),
     }
 }
 
@@ -169,6 +169,11 @@ mod tests {
                 Error::Connect(io::ErrorKind::NotFound.into()),
                 UNREACHABLE,
                 "cannot reach the daemon at unix:///run/d.sock: there is no such socket; start vswitchd, or specify its socket with -H",
+            ),
+            (
+                Error::Connect(io::ErrorKind::PermissionDenied.into()),
+                UNREACHABLE,
+                "cannot reach the daemon at unix:///run/d.sock: permission denied; start your own daemon with vswitchd --detach, or use sudo",
             ),
             (
                 Error::Closed,
