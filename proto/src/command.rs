@@ -405,6 +405,15 @@ pub const LAB_NAMES_LABEL: &str = "lab.names";
 /// The label of a lab node's container, whose value is the node's name.
 pub const LAB_NODE_LABEL: &str = "lab.node";
 
+/// The label of a lab node with an image, whose value is the command of its engine: `docker` or `podman`.
+pub const LAB_ENGINE_LABEL: &str = "lab.engine";
+
+/// The label of a lab node with an image, whose value is the container's ID in its engine.
+pub const LAB_ENGINE_ID_LABEL: &str = "lab.engine-id";
+
+/// The label of a lab node with an image, whose value is `false` if the node has no interface on its engine's bridge.
+pub const LAB_ENGINE_BRIDGE_LABEL: &str = "lab.engine-bridge";
+
 /// Suffix of the name of a lab node's container until the node is ready.
 pub const LAB_STARTING_SUFFIX: &str = ".new";
 

@@ -39,6 +39,9 @@ pub(crate) fn changed_labs<'a>(old: View<'a>, new: View<'a>) -> BTreeSet<&'a str
         return labs;
     }
 
+    let records = containers.iter().flat_map(|c| [c.before, c.after]).flatten();
+    labs.extend(records.filter_map(|record| lab_of(new.local.node_of(record)?)));
+
     let leases = new.shared.changed_leases(old.shared);
     let overlays: BTreeSet<NetworkId> =
         leases.iter().filter_map(|c| c.before.or(c.after)).map(|lease| lease.network).collect();
@@ -64,14 +67,18 @@ pub(crate) fn lab_names(view: View<'_>, lab: &str) -> LabNames {
         lists.extend(container.labels().get(LAB_NAMES_LABEL));
         prefixes.extend(without_suffix(&container.name).strip_suffix(node));
 
-        let aliases = container.attachments.iter().flat_map(|attachment| &attachment.aliases);
+        // The first record has the management interface.
+        let records = || view.local.engine_records(container).chain([container]);
+        let attachments = || records().flat_map(|record| &record.attachments);
+
+        let aliases = attachments().flat_map(|attachment| &attachment.aliases);
         let names = aliases.map(Name::as_str).chain(container.given_hostname()).chain([node]);
         found.names.extend(names.map(lowercase));
 
-        let management = container.attachments.first().and_then(|first| view.network(&first.network));
+        let management = attachments().next().and_then(|first| view.network(&first.network));
         found.networks.extend(management.map(|network| lowercase(network.name.as_str())));
 
-        for endpoint in view.local.endpoints_of(&container.id) {
+        for endpoint in records().flat_map(|record| view.local.endpoints_of(&record.id)) {
             found.addresses.extend(endpoint.interface.iter().flat_map(Interface::addresses));
             if view.local.network(&endpoint.network).is_none() {
                 overlays.insert(&endpoint.network);

@@ -58,6 +58,7 @@ pub mod default_pools;
 pub mod docker;
 pub mod egress;
 mod endpoint;
+mod engine_nodes;
 pub mod impairment_rules;
 mod ipam;
 pub mod known_overlays;

@@ -713,7 +713,9 @@ fn networks_to_compare(
 
     // A lab's names also depend on those of its nodes that are not in the network.
     for lab in changed_labs(old, new) {
-        let attachments = lab_names::nodes(new, lab).flat_map(|node| &node.attachments);
+        let records =
+            lab_names::nodes(new, lab).flat_map(|node| new.local.engine_records(node).chain([node]));
+        let attachments = records.flat_map(|record| &record.attachments);
         networks.extend(attachments.map(|attachment| attachment.network));
     }
 

@@ -10,6 +10,7 @@ use vswitch_proto::id::ContainerId;
 
 use crate::shared::{Daemon, blocking, error, find_container};
 use vswitch_runtime::{LogOptions, Shim, processes};
+use vswitch_state::impairment_rules::name_in_rules;
 use vswitch_state::{Container, Phase};
 
 /// Returns the PID of a container's init process, or 0 if the container has no shim.
@@ -54,6 +55,11 @@ pub fn of_container(daemon: &Daemon, container: &Container) -> Result<Option<Arc
                 "{name} is this host, not a container; disconnect it from its networks with: vswitchctl rm host"
             )
         }
+        ContainerKind::Adopted(_) if let Some(engine) = container.engine() => {
+            format!(
+                "{name} is run by {engine}: use {engine} for its processes; vswitch manages only its network"
+            )
+        }
         ContainerKind::Adopted(_) => {
             format!(
                 "{name} is adopted: its processes belong to the program that created it; vswitch manages only its network"
@@ -75,10 +81,18 @@ pub fn of_container(daemon: &Daemon, container: &Container) -> Result<Option<Arc
     Err(error(ErrorKind::Invalid, message))
 }
 
+/// Fails with the command to run instead if an engine runs this lab node. `verb` is that command's verb with its flags.
+pub fn refuse_engine_node(container: &Container, verb: &str) -> Result<(), Error> {
+    let Some(engine) = container.engine() else { return Ok(()) };
+    let name = name_in_rules(container);
+    Err(error(ErrorKind::Invalid, format!("{name} is a node with an image; run `{engine} {verb} {name}`")))
+}
+
 /// Streams a container's retained output.
 pub fn logs(daemon: &Daemon, reference: &str, options: LogOptions) -> Result<mpsc::Receiver<Frame>, Error> {
     let seen = daemon.snapshot();
     let container = find_container(seen.view(), reference)?;
+    refuse_engine_node(container, if options.follow { "logs -f" } else { "logs" })?;
     of_container(daemon, container)?;
     Ok(vswitch_runtime::logs(&daemon.container_dir(&container.id), options))
 }

@@ -73,6 +73,9 @@ fn check_stored(durability: Durability, name: &Name, done: &str) -> Result<(), E
 pub async fn kill(control: &Control, reference: &str, signal: i32) -> Result<(), Error> {
     let seen = control.snapshot();
     let container = find_container(seen.view(), reference)?;
+    let verb = if signal == nix::libc::SIGKILL { "kill".into() } else { format!("kill -s {signal}") };
+    shims::refuse_engine_node(container, &verb)?;
+
     let id = container.id;
     if signal == nix::libc::SIGKILL && control.daemon.launches.end(&id) {
         return check_stored(kill_and_wait(control, &id).await?, &container.name, "was killed");
@@ -106,6 +109,7 @@ pub async fn kill(control: &Control, reference: &str, signal: i32) -> Result<(),
 pub async fn stop(control: &Control, reference: &str, timeout: Option<Duration>) -> Result<(), Error> {
     let seen = control.snapshot();
     let container = find_container(seen.view(), reference)?;
+    shims::refuse_engine_node(container, "stop")?;
     shims::of_container(&control.daemon, container)?;
     let durability = stop_by_hand(control, &container.id).await?;
     stop_and_wait(control, container, timeout).await?;
@@ -262,6 +266,7 @@ async fn wait_for_exit(control: &Control, id: &ContainerId, shim: &Arc<Shim>) ->
 pub async fn restart(control: &Control, reference: &str, timeout: Option<Duration>) -> Result<Warned, Error> {
     let seen = control.snapshot();
     let container = find_container(seen.view(), reference)?;
+    shims::refuse_engine_node(container, "restart")?;
     shims::of_container(&control.daemon, container)?;
     let id = container.id;
     let is_auto_removed = container.lab().is_some_and(|spec| spec.auto_remove);

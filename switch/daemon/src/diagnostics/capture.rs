@@ -32,7 +32,7 @@ use vswitch_proto::wire::pcapng::{self, Captured, Direction};
 use vswitch_sys::lock;
 
 use crate::control::Control;
-use crate::endpoints::link::find_link;
+use crate::endpoints::link::{find_link, missing_interface_advice};
 use crate::host::sockets::open_packet_socket;
 use crate::read::locations::Locations;
 use crate::shared::{error, find_container, find_network, lookup_failed, random_bytes};
@@ -145,7 +145,12 @@ pub async fn begin(
     }
 
     if interfaces.open.is_empty() {
-        let message = format!("{reference} has no active vswitch interface: start a container first");
+        let usual = "start a container first";
+        let advice = match scope {
+            Scope::Container(id) => missing_interface_advice(&control.state(), &id, usual),
+            Scope::Network(_) | Scope::Link(..) => usual,
+        };
+        let message = format!("{reference} has no active vswitch interface: {advice}");
         return Err(error(ErrorKind::Conflict, message));
     }
 
@@ -314,12 +319,17 @@ fn present(view: View<'_>, scope: Scope) -> Vec<(&Container, &Interface)> {
     });
     let interfaces = networks.flat_map(|network| view.interfaces_in(&network.id));
 
+    let engine_id = match scope {
+        Scope::Container(id) => view.local.container(&id).and_then(Container::engine_id),
+        Scope::Network(_) | Scope::Link(..) => None,
+    };
+
     let of = interfaces.filter_map(|(endpoint, interface)| {
         let container = view.local.container(&endpoint.container)?;
         let is_wanted = match scope {
             Scope::Network(_) => true,
             Scope::Link(id, _) => container.id == id,
-            Scope::Container(id) => *container.shown_id() == id,
+            Scope::Container(id) => [Some(id), engine_id].contains(&Some(*container.shown_id())),
         };
         (is_wanted && container.is_live()).then_some((container, interface))
     });

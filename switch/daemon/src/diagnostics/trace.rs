@@ -13,6 +13,7 @@ use vswitch_proto::wire::vnet_hdr;
 
 use super::query::{self, Query};
 use crate::control::Control;
+use crate::endpoints::link::{ENGINE_BRIDGE, missing_interface_advice};
 use crate::host::Host;
 use crate::host::interface::inspect;
 use crate::read::interfaces::interfaces;
@@ -25,12 +26,14 @@ use vswitch_datapath::frame::packet::Envelope;
 use vswitch_datapath::gateway::egress::Service;
 use vswitch_netlink::ResolvedRoute;
 use vswitch_state::names::resolvable;
-use vswitch_state::{Container, Interface, View};
+use vswitch_state::{Container, Interface, Phase, View};
 
 mod steps;
 
 /// Source port of the traced packet, a typical ephemeral port.
 const SOURCE_PORT: u16 = 40_000;
+
+const START_OR_CONNECT: &str = "start it, or connect it with `vswitchctl network connect`";
 
 /// The packet to trace.
 #[derive(Debug)]
@@ -56,10 +59,8 @@ pub async fn trace(control: &Control, from: &str, question: Question) -> Result<
 
     let sources = sources(view, container);
     if sources.is_empty() {
-        let message = format!(
-            "{} has no vswitch interface: start it, or connect it with `vswitchctl network connect`",
-            container.name
-        );
+        let advice = missing_interface_advice(view.local, &container.id, START_OR_CONNECT);
+        let message = format!("{} has no vswitch interface: {advice}", container.name);
         return Err(error(ErrorKind::Conflict, message));
     }
 
@@ -145,7 +146,7 @@ fn sources<'a>(view: View<'a>, container: &'a Container) -> Vec<Source<'a>> {
     let others = view.local.endpoints_of_workload(container).filter(|other| other.id != container.id);
     let of =
         |record: &'a Container| view.interfaces_of(&record.id).map(move |(_, interface)| (record, interface));
-    std::iter::once(container).chain(others).flat_map(of).collect()
+    view.local.engine_records(container).chain([container]).chain(others).flat_map(of).collect()
 }
 
 /// Resolves the destination `to` as the sending container would. If that fails, `to` is looked up as a container name, and that
@@ -173,24 +174,32 @@ fn address(view: View<'_>, from: &Container, sources: &[Source<'_>], to: &str) -
     }
 
     if let Some(lease) = view.shared.leases().find(|lease| lease.container_name.as_str() == to) {
-        return best(&mut lease.addresses.ips()).ok_or_else(|| without_address(to));
+        return best(&mut lease.addresses.ips()).ok_or_else(|| without_address(view, to));
     }
 
     let other = view.local.find_container(to).map_err(lookup_failed)?;
     if other.id == from.id {
         let (_, interface) = sources[0];
-        return best(&mut interface.addresses()).ok_or_else(|| without_address(to));
+        return best(&mut interface.addresses()).ok_or_else(|| without_address(view, to));
     }
 
     let mut addresses =
         self::sources(view, other).into_iter().flat_map(|(_, interface)| interface.addresses());
-    best(&mut addresses).ok_or_else(|| without_address(to))
+    best(&mut addresses).ok_or_else(|| without_address(view, to))
 }
 
-fn without_address(name: &str) -> Error {
-    let message = format!(
-        "{name} has no IP address on any network: start it, or connect it with `vswitchctl network connect`"
-    );
+fn without_address(view: View<'_>, name: &str) -> Error {
+    let message = match view.local.find_container(name) {
+        Ok(node) if node.phase == Phase::Running && view.local.is_on_engine_bridge(&node.id) => {
+            format!(
+                "vswitch knows no IP address of {name}; specify the address of a link, because {ENGINE_BRIDGE}"
+            )
+        }
+        Ok(node) if node.phase == Phase::Running && node.engine().is_some() => {
+            format!("vswitch knows no IP address of {name}; specify the address of a link")
+        }
+        _ => format!("{name} has no IP address on any network: {START_OR_CONNECT}"),
+    };
     error(ErrorKind::Conflict, message)
 }
 

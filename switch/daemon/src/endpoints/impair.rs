@@ -424,7 +424,8 @@ fn check_name(view: View<'_>, link: &Link, name: &Name) -> Result<(), Error> {
     }
 
     // `lab up` restores the rules of a node that it recreates, possibly before it has recreated their destinations.
-    let sender = view.local.container(&link.record);
+    let sender =
+        view.local.container(&link.record).map(|record| view.local.node_of(record).unwrap_or(record));
     if sender.is_some_and(|sender| impairment_rules::name_in_rules(sender) != sender.name.as_str()) {
         return Ok(());
     }

@@ -3,9 +3,7 @@
 use std::cmp::Reverse;
 
 use vswitch_proto::api::{Error, ErrorKind};
-use vswitch_proto::command::{
-    Attachment, Command, ContainerKind, Impairment, ImpairmentRule, LAB_NODE_LABEL,
-};
+use vswitch_proto::command::{Attachment, Command, Impairment, ImpairmentRule};
 use vswitch_proto::id::{ContainerId, Name, NetworkId};
 
 use crate::control::change::{Change, in_turn};
@@ -15,8 +13,8 @@ use crate::shared::{Daemon, error, find_container};
 use vswitch_state::impairment_rules::KeptRules;
 use vswitch_state::{Container, Phase, Snapshot, State, View};
 
-/// Says why the management interface of a lab node with an image cannot be impaired.
-pub(super) const ENGINE_BRIDGE: &str = "the management interface (eth0) of a node with an image belongs to Docker's or Podman's bridge, not to vswitch";
+/// Says why vswitch does not have the management interface of a lab node with an image.
+pub const ENGINE_BRIDGE: &str = "the management interface (eth0) of a node with an image belongs to Docker's or Podman's bridge, not to vswitch, unless the topology file has mgmt: {driver: vswitch}";
 
 /// The link between a container and a network, with its impairments.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -108,6 +106,7 @@ impl Links {
 
     /// Like [`Links::find`], by the ID that users see.
     pub fn of(daemon: &Daemon, view: View<'_>, id: ContainerId) -> Links {
+        let id = owner_of_links(view.local, id);
         let name = match records(view.local, &id).first() {
             Some(record) => Some(view.local.name_in_commands(record)),
             None => daemon.engine_lists.name(&id),
@@ -117,7 +116,9 @@ impl Links {
         let mut links = Links::attached(view.local, id, name);
 
         // The rules in a removed network can never apply again.
-        for kept in view.local.kept_rules().iter().filter(|kept| kept.container == id) {
+        let engine_id = view.local.container(&id).and_then(Container::engine_id);
+        let is_own = |kept: &&KeptRules| kept.container == id || Some(kept.container) == engine_id;
+        for kept in view.local.kept_rules().iter().filter(is_own) {
             if view.network(&kept.network).is_some() && !links.has(&kept.network) {
                 links.all.push(Link::kept(kept));
             }
@@ -127,7 +128,8 @@ impl Links {
 
     fn attached(state: &State, id: ContainerId, name: Name) -> Links {
         let mut links = Links { id, name, all: Vec::new() };
-        for record in records(state, &id) {
+        let engine_id = state.container(&id).and_then(Container::engine_id);
+        for record in engine_id.iter().chain([&id]).flat_map(|id| records(state, id)) {
             for attachment in &record.attachments {
                 if !links.has(&attachment.network) {
                     links.all.push(Link::attached(state, record, attachment));
@@ -163,8 +165,8 @@ impl Links {
         let interfaces = self.all.iter().map(|link| link.interface.as_str());
         let interfaces: Vec<&str> = interfaces.filter(|interface| !interface.is_empty()).collect();
         let is_running = view.local.container(&self.id).is_some_and(|found| found.phase == Phase::Running);
-        let has = if link_name == "eth0" && is_engine_node(view.local, &self.id) {
-            format!("{ENGINE_BRIDGE}; use a link of the lab instead")
+        let has = if link_name == "eth0" && view.local.is_on_engine_bridge(&self.id) {
+            ENGINE_BRIDGE.into()
         } else if !interfaces.is_empty() {
             format!("it has {}", interfaces.join(", "))
         } else if self.all.is_empty() || is_running {
@@ -194,11 +196,18 @@ impl Links {
     }
 }
 
-/// Whether a container is a lab node that Docker or Podman runs. vswitch provides only its links.
-pub(super) fn is_engine_node(state: &State, id: &ContainerId) -> bool {
-    state.container(id).is_some_and(|container| {
-        matches!(container.kind, ContainerKind::Adopted(_)) && container.labels().contains_key(LAB_NODE_LABEL)
-    })
+/// Returns the ID under which a container's links are listed. An engine's ID for a lab node stands for that node.
+pub fn owner_of_links(state: &State, id: ContainerId) -> ContainerId {
+    state.node_with_engine_id(&id).map_or(id, |node| node.id)
+}
+
+/// Says what to do about a container that lacks a vswitch interface. `usual` applies unless it is a running lab node with an image.
+pub fn missing_interface_advice(state: &State, id: &ContainerId, usual: &'static str) -> &'static str {
+    match state.container(id).filter(|container| container.phase == Phase::Running) {
+        Some(_) if state.is_on_engine_bridge(id) => ENGINE_BRIDGE,
+        Some(node) if node.engine().is_some() => "give it one in the topology file",
+        _ => usual,
+    }
 }
 
 /// Returns the ID that users see for a container, which may have nothing left but its rules.

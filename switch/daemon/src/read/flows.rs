@@ -10,13 +10,17 @@ use crate::shared::{Daemon, error, find_container};
 use vswitch_datapath::frame::headers::{PROTOCOL_TCP, PROTOCOL_UDP};
 use vswitch_datapath::frame::packet::{PROTOCOL_ICMP, PROTOCOL_ICMPV6};
 use vswitch_gateway::FlowInfo;
-use vswitch_state::Network;
+use vswitch_state::{Container, Network};
 
 /// Lists the flows of one container, or of all containers. Blocks until the workers reply.
 pub fn flows(daemon: &Daemon, container: Option<&str>) -> Result<FlowList, Error> {
     let seen = daemon.snapshot();
     let view = seen.view();
     let only = container.map(|reference| find_container(view, reference)).transpose()?;
+
+    let is_selected = |record: &Container| {
+        only.is_none_or(|only| [Some(*only.shown_id()), only.engine_id()].contains(&Some(*record.shown_id())))
+    };
 
     let mut owners: HashMap<PortId, FlowOwner<'_>> = HashMap::new();
     for (lease, service) in view.shared.services().filter(|_| only.is_none()) {
@@ -28,9 +32,7 @@ pub fn flows(daemon: &Daemon, container: Option<&str>) -> Result<FlowList, Error
     for network in view.networks() {
         for (endpoint, interface) in view.interfaces_in(&network.id) {
             let container = view.local.container(&endpoint.container);
-            if let Some(container) =
-                container.filter(|c| only.is_none_or(|only| only.shown_id() == c.shown_id()))
-            {
+            if let Some(container) = container.filter(|record| is_selected(record)) {
                 owners.insert(interface.port, (&container.name, *container.shown_id(), network));
             }
         }

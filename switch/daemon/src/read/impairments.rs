@@ -8,7 +8,7 @@ use vswitch_proto::command::{Attachment, Impairment, MeasuredRate, Percent, Time
 use vswitch_proto::text::natural_key;
 
 use crate::endpoints::impair::layers::{self, Layers};
-use crate::endpoints::link::{Link, Links};
+use crate::endpoints::link::{Link, Links, owner_of_links};
 use crate::host::interface::impairment;
 use crate::shared::impairment_files::limit_warning;
 use crate::shared::{Daemon, now_ms};
@@ -28,6 +28,8 @@ pub fn impairments(daemon: &Daemon) -> Vec<Impaired> {
             containers.insert(*container.shown_id());
         }
     }
+
+    let containers = BTreeSet::from_iter(containers.into_iter().map(|id| owner_of_links(&seen.local, id)));
 
     let mut impaired = Vec::new();
     for id in containers {

@@ -49,6 +49,7 @@ fn present(view: View<'_>, container: &Container) -> BTreeMap<ContainerPort, Vec
     }
 
     let others = view.local.endpoints_of_workload(container).filter(|other| other.id != container.id);
+    let others = others.chain(view.local.engine_records(container));
     for port in std::iter::once(container).chain(others).flat_map(|record| &record.ports) {
         ports.entry(port.container()).or_default().push(port.clone());
     }
@@ -89,14 +90,14 @@ pub fn listed(view: View<'_>, container: &Container) -> Vec<ListedPort> {
 }
 
 /// Returns a container's network attachments, each with the record that holds it. An external runtime's container has one record
-/// per attachment.
+/// per attachment, and a lab node also has those of its engine.
 pub fn attachments<'a>(
     state: &'a State,
     container: &'a Container,
 ) -> impl Iterator<Item = (&'a Container, &'a Attachment)> {
     let is_known = container.owner().is_some_and(|owner| owner.workload.is_some());
     let alone = (!is_known).then_some(container);
-    let records = alone.into_iter().chain(state.endpoints_of_workload(container));
+    let records = state.engine_records(container).chain(alone).chain(state.endpoints_of_workload(container));
     records.flat_map(|record| record.attachments.iter().map(move |attachment| (record, attachment)))
 }
 

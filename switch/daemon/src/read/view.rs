@@ -178,7 +178,14 @@ pub fn summary(view: View<'_>, container: &Container, now: SystemTime) -> api::C
         ContainerKind::Owned(_) => String::new(),
         ContainerKind::Vm(spec) => spec.sockets.protocol.name().into(),
     };
-    let networks = attachments(view.local, container).filter_map(|(_, a)| view.network(&a.network));
+
+    let mut networks =
+        Vec::from_iter(attachments(view.local, container).filter_map(|(_, a)| view.network(&a.network)));
+    // A lab node without links is in `none`, even if its engine has connected it.
+    if networks.len() > 1 {
+        networks.retain(|network| network.driver != Driver::None);
+    }
+
     api::ContainerSummary {
         id: container.shown_id().to_string(),
         names: container.name.to_string(),
@@ -187,7 +194,7 @@ pub fn summary(view: View<'_>, container: &Container, now: SystemTime) -> api::C
         state: phase_name(&container.phase).into(),
         status: status(container, now),
         kind: container.kind.name().into(),
-        networks: networks.map(|network| network.name.to_string()).collect(),
+        networks: networks.iter().map(|network| network.name.to_string()).collect(),
         ports: ports::listed(view, container),
         labels: container.labels().clone(),
         waits_for: String::new(),
@@ -195,9 +202,13 @@ pub fn summary(view: View<'_>, container: &Container, now: SystemTime) -> api::C
 }
 
 /// Returns whether a container record appears in listings. An external runtime's container has one record per endpoint, and only
-/// the first is listed.
+/// the first is listed. A running lab node stands for the records of its engine.
 pub fn is_shown(state: &State, container: &Container) -> bool {
-    attachments(state, container).next().is_none_or(|(first, _)| first.id == container.id)
+    if state.node_of(container).is_some_and(|node| node.phase == Phase::Running) {
+        return false;
+    }
+
+    state.endpoints_of_workload(container).next().is_none_or(|first| first.id == container.id)
 }
 
 fn phase_name(phase: &Phase) -> &'static str {

@@ -8,7 +8,7 @@ use vswitch_state::impairment_rules::{has_runtime, name_in_rules};
 use vswitch_state::{Container, View};
 
 use super::paths;
-use crate::endpoints::link::Links;
+use crate::endpoints::link::{Links, owner_of_links};
 use crate::shared::Daemon;
 
 /// Returns the containers that have a rule with a name among its destinations.
@@ -25,7 +25,7 @@ fn senders_to(view: View<'_>, name: &str) -> BTreeSet<ContainerId> {
             senders.insert(kept.container);
         }
     }
-    senders
+    senders.into_iter().map(|id| owner_of_links(view.local, id)).collect()
 }
 
 /// Names the rules on this node that stop applying to a container if it is renamed.

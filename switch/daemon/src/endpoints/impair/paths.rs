@@ -17,7 +17,7 @@ use vswitch_state::{Network, View};
 
 use super::layers::{self, Layers};
 use super::{Selected, unknown_name};
-use crate::endpoints::link::{ENGINE_BRIDGE, Link, Links, is_engine_node};
+use crate::endpoints::link::{ENGINE_BRIDGE, Link, Links};
 use crate::shared::{Daemon, error};
 
 /// The prefixes of all multicast groups. A rule for them spares neighbor discovery, as every rule does.
@@ -125,7 +125,7 @@ pub fn to_cover<'a>(
     }
     if links.is_empty() {
         let mut message = format!("{} has no interface that leads to {}", sender.name, list_destinations(to));
-        if is_engine_node(view.local, &sender.id) {
+        if view.local.is_on_engine_bridge(&sender.id) {
             message = format!("{message}; {ENGINE_BRIDGE}");
         }
         return Err(error(ErrorKind::Invalid, message));
@@ -165,11 +165,12 @@ fn check_links(view: View<'_>, sender: &Links, peer: &Peer<'_>, emulation: &Emul
     Err(error(ErrorKind::Invalid, parts.join("; ")))
 }
 
-/// Whether both containers are lab nodes with an image on this host.
+/// Whether both containers are lab nodes on an engine's bridge on this host.
 fn share_engine_bridge(view: View<'_>, sender: &Links, peer: &Peer<'_>) -> bool {
     let mut named =
         view.local.containers().filter(|container| name_in_rules(container) == peer.name.as_str());
-    is_engine_node(view.local, &sender.id) && named.any(|container| is_engine_node(view.local, &container.id))
+    view.local.is_on_engine_bridge(&sender.id)
+        && named.any(|container| view.local.is_on_engine_bridge(&container.id))
 }
 
 /// Whether a peer is in no network, but one of the link's rules already names it. Such a container may be stopped.
@@ -190,7 +191,7 @@ fn not_covered(view: View<'_>, sender: &Links, peer: &Peer<'_>, impairment: &Imp
     parts.extend(
         links.iter().map(|(link, network)| link_advice(view, sender, link, network, peer, impairment)),
     );
-    if is_engine_node(view.local, &sender.id) {
+    if view.local.is_on_engine_bridge(&sender.id) {
         parts.push(ENGINE_BRIDGE.into());
     }
     if parts.len() == 1 {
@@ -388,7 +389,7 @@ pub fn skipped_links(
         warnings.extend(link_warnings(view, sender, peer, &links, impairment));
     }
 
-    if is_engine_node(view.local, &sender.id) {
+    if view.local.is_on_engine_bridge(&sender.id) {
         warnings.push(format!("the rule covers only the links of {}: {ENGINE_BRIDGE}", sender.name));
     }
     warnings
