@@ -47,6 +47,14 @@ firewall_driver = "none"
 END
 "#;
 
+/// Script that configures rootless Podman, whose containers run without cgroups.
+pub const ROOTLESS: &str = r#"
+mount -t cgroup2 none /sys/fs/cgroup
+chmod -R a+rX /tmp/plugins /tmp/image
+sed -i 's/^runtime = .*/runtime = "crun"/; s/^log_driver/cgroups = "disabled"\nlog_driver/; /^network_config_dir/d' \
+    /tmp/containers.conf
+"#;
+
 /// A [`Lab`] with Podman.
 pub struct Podman {
     lab: Lab,

@@ -250,6 +250,10 @@ fn assert_older_host_runs_what_it_supports(first: &Host, ssh: &Ssh<'_>) {
         write(first, &SLOW.replace("b: {", &format!("b: {{{key}, ")));
         assert_says(&ssh.ctl(&["lab", "up", FILE]).stderr, &["older vswitchctl", "'rootfs: /' for node b"]);
     }
+
+    set_revision(8);
+    write(first, &format!("{SLOW}\nmgmt: {{driver: vswitch}}\n"));
+    assert_says(&ssh.ctl(&["lab", "up", FILE]).stderr, &["older vswitchctl", "the driver of mgmt"]);
     write(first, SLOW);
 }
 

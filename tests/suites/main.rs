@@ -84,6 +84,7 @@ mod lab_compatibility;
 mod lab_images;
 mod lab_impairments;
 mod lab_links;
+mod lab_management;
 mod lab_outcome;
 mod lab_vms;
 mod lab_work;

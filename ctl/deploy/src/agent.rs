@@ -113,6 +113,11 @@ impl Agent {
             Request::Define(definition) => {
                 let reconfigure = definition.reconfigure;
                 self.define(*definition, stop)?;
+                if let Some(creator) = &self.creator {
+                    creator.check_default_engine().await?;
+                    creator.check_plugin_network().await?;
+                }
+
                 self.is_starting = true;
                 if reconfigure {
                     self.locked()?.kept_impairments().clear()?;
@@ -121,6 +126,9 @@ impl Agent {
             Request::Discover { lab, first } => {
                 let mut state = self.discover(lab.as_ref(), &first).await?;
                 self.compare_with_definition(&mut state).await;
+                if let Some(creator) = &self.creator {
+                    creator.mark_outdated_network(&mut state.found).await?;
+                }
                 return Ok(Response::State(state));
             }
             Request::RestartSchedules { links, start_ms } => {

@@ -12,6 +12,7 @@ use vswitch_cli::client::{Call, Client};
 use vswitch_cli::failure::{CONFLICT, FAILED, Failure, NOT_FOUND, complain, warn};
 use vswitch_cli::interrupt::{Stop, interrupted, stopped};
 use vswitch_lab::change::commands_for;
+use vswitch_lab::management_driver::PLUGIN;
 use vswitch_lab::plan::{STARTING_SUFFIX, Step};
 use vswitch_lab::run_args::{
     IPV4, IPV6, SHARED_NETWORK, labels as labels_of, run_builtin, run_image, subnets,
@@ -28,7 +29,7 @@ use vswitch_proto::id::Name;
 
 use crate::container::Container;
 use crate::discovery::NodeStatus;
-use crate::engine::{Engine, Inspected, Runtime, is_of_container, runtime_of, runtimes};
+use crate::engine::{Engine, Inspected, Runtime, installed, is_of_container, runtime_of, runtimes};
 use crate::kept_impairments::{KeptImpairments, Setting};
 use crate::other_daemons::own_socket;
 use crate::protocol::Strictness;
@@ -38,6 +39,7 @@ use crate::vm::nodes::Vms;
 use crate::{RunParser, about, engine_env, node_timeout};
 
 mod impairments;
+mod plugin_network;
 
 /// Time for which a new node must keep running to count as started.
 const STARTUP: Duration = Duration::from_millis(500);
@@ -144,7 +146,7 @@ impl Creator {
             Step::AwaitExit(name) => (name, self.interruptible(self.await_exit(node(name))).await?),
             Step::Finish(name) => (name, self.finish(node(name)).await),
             Step::AddNetwork(name) => return self.add_network(name).await,
-            Step::AddManagement => return self.add_management().await,
+            Step::AddManagement => return self.add_management(remover).await,
             Step::RemoveNode(name) => {
                 if let Some(status) = remover.status(name) {
                     self.release_guest(status).await?;
@@ -193,7 +195,28 @@ impl Creator {
     }
 
     fn engine(&self, node: &Node) -> Engine {
-        Engine::new(runtime_of(node, self.runtime).unwrap_or(self.runtime)).until(self.stop.clone())
+        let engine =
+            Engine::new(runtime_of(node, self.runtime).unwrap_or(self.runtime)).until(self.stop.clone());
+        if self.uses_plugin(node) { engine.for_daemon(&self.client) } else { engine }
+    }
+
+    /// Checks that Docker responds, if nodes would run in it only because it is the default engine.
+    pub async fn check_default_engine(&self) -> Result<(), Failure> {
+        let has_no_engine = |node: &Node| node.image.is_some() && Runtime::named(&node.runtime).is_none();
+        if self.runtime != Runtime::Docker
+            || !installed().contains(&Runtime::Docker)
+            || !self.lab.nodes.values().any(|node| node.kind.is_own() && has_no_engine(node))
+        {
+            return Ok(());
+        }
+
+        let listed = Engine::new(Runtime::Docker).call(&["ps", "--quiet", "--latest"], None).await;
+        listed.map(drop).map_err(|failure| {
+            Failure::new(
+                FAILED,
+                format_args!("cannot use Docker (for Podman, add --runtime podman): {failure}"),
+            )
+        })
     }
 
     async fn call(&self, engine: &Engine, words: &[String]) -> Result<String, Failure> {
@@ -251,56 +274,86 @@ impl Creator {
     }
 
     /// Creates the management network in vswitchd and in each container engine that needs it, unless another lab already has.
-    async fn add_management(&self) -> Result<(), Failure> {
-        let has_it = |node: &&Node| node.kind.is_own() && node.network_mode == NetworkMode::Management;
-        let nodes = || self.lab.nodes.values().filter(has_it);
-        if nodes().any(|node| node.image.is_none()) {
-            self.add_builtin_management().await?;
+    async fn add_management(&self, remover: &Remover) -> Result<(), Failure> {
+        if self.lab.management.driver.is_some() {
+            return self.add_plugin_network(remover).await;
         }
 
-        let runtimes: BTreeSet<Runtime> = nodes().filter_map(|node| runtime_of(node, self.runtime)).collect();
-        for runtime in runtimes {
-            let engine = Engine::new(runtime).until(self.stop.clone());
-            let management = &self.lab.management;
-            let name = management.network.as_str();
-            let is_there = || async { engine.call(&["network", "inspect", name], None).await.is_ok() };
-            if is_there().await {
-                continue;
-            }
+        if self.managed_nodes().any(|node| node.image.is_none()) {
+            self.add_builtin_management().await?;
+        }
+        for runtime in self.management_runtimes() {
+            self.add_engine_management(&Engine::new(runtime).until(self.stop.clone())).await?;
+        }
+        Ok(())
+    }
 
-            let is_own = name == self.lab.own_network_name();
-            let is_automatic = !management.has_default_subnets && management.ipv4.is_none();
-            if is_own && is_automatic && runtime == Runtime::Docker {
-                self.reserve_default_subnets(&engine).await;
-            }
+    /// Returns the nodes in the management network.
+    fn managed_nodes(&self) -> impl Iterator<Item = &Node> {
+        self.lab
+            .nodes
+            .values()
+            .filter(|node| node.kind.is_own() && node.network_mode == NetworkMode::Management)
+    }
 
-            let label = if is_own {
-                format!("--label={}={}", labels::OWN_MANAGEMENT, self.lab.name)
-            } else {
-                format!("--label={}=", labels::MANAGEMENT)
-            };
-            let mut words = vec!["network".into(), "create".into(), label];
-            words.extend(subnets(management));
-            let option = match runtime {
-                Runtime::Docker => MTU_OPTION,
-                // Podman before version 4.5 rejects Docker's name for this option.
-                Runtime::Podman => "mtu",
-            };
-            words.extend(management.mtu.map(|mtu| format!("--opt={option}={mtu}")));
-            match (&management.bridge, runtime) {
-                (Some(bridge), Runtime::Docker) => {
-                    words.push(format!("--opt=com.docker.network.bridge.name={bridge}"));
-                }
-                (Some(_), Runtime::Podman) => warn("bridge of mgmt has no effect with Podman"),
-                (None, _) => {}
-            }
-            words.push(name.into());
+    /// Returns the container engines that need the management network.
+    fn management_runtimes(&self) -> BTreeSet<Runtime> {
+        self.managed_nodes().filter_map(|node| runtime_of(node, self.runtime)).collect()
+    }
 
-            let created = self.call(&engine, &words).await;
-            // Another lab may have created the network in the meantime.
-            if created.is_err() && !is_there().await {
-                return created.map(drop);
+    /// Returns the label of a management network that is either the lab's own or shared.
+    fn management_label(&self) -> (String, String) {
+        if self.lab.management.network.as_str() == self.lab.own_network_name() {
+            (labels::OWN_MANAGEMENT.into(), self.lab.name.to_string())
+        } else {
+            (labels::MANAGEMENT.into(), String::new())
+        }
+    }
+
+    async fn add_engine_management(&self, engine: &Engine) -> Result<(), Failure> {
+        let runtime = engine.runtime;
+        let management = &self.lab.management;
+        let name = management.network.as_str();
+        let is_there = || async { engine.call(&["network", "inspect", name], None).await.is_ok() };
+        if is_there().await {
+            return Ok(());
+        }
+
+        let (key, value) = self.management_label();
+        let mut words = vec!["network".into(), "create".into(), format!("--label={key}={value}")];
+
+        let is_automatic = !management.has_default_subnets && management.ipv4.is_none();
+        if management.driver.is_some() {
+            words.push(format!("--driver={PLUGIN}"));
+            // Docker's own allocator does not know the addresses of nodes without an image.
+            words.extend((runtime == Runtime::Docker).then(|| format!("--ipam-driver={PLUGIN}")));
+        } else if key == labels::OWN_MANAGEMENT && is_automatic && runtime == Runtime::Docker {
+            self.reserve_default_subnets(engine).await;
+        }
+
+        words.extend(subnets(management));
+        let option = match runtime {
+            Runtime::Docker => MTU_OPTION,
+            // Podman before version 4.5 rejects Docker's name for this option.
+            Runtime::Podman => "mtu",
+        };
+        words.extend(management.mtu.map(|mtu| format!("--opt={option}={mtu}")));
+        match (&management.bridge, runtime) {
+            (Some(_), _) if management.driver.is_some() => {
+                warn("bridge of mgmt has no effect with its driver")
             }
+            (Some(bridge), Runtime::Docker) => {
+                words.push(format!("--opt=com.docker.network.bridge.name={bridge}"));
+            }
+            (Some(_), Runtime::Podman) => warn("bridge of mgmt has no effect with Podman"),
+            (None, _) => {}
+        }
+        words.push(name.into());
+
+        let created = self.call(engine, &words).await;
+        // Another lab may have created the network in the meantime.
+        if created.is_err() && !is_there().await {
+            return created.map(drop);
         }
         Ok(())
     }
@@ -350,10 +403,13 @@ impl Creator {
             ip_range: management.ranges.iter().copied().find(|range| subnet.contains(range)),
             aux_addresses: [].into(),
         };
+        // Only a node without an image can create the network again if another lab removes it meanwhile.
+        let shared = || (labels::MANAGEMENT.into(), String::new());
+        let label = management.driver.map_or_else(shared, |_| self.management_label());
         let request = NetworkCreate {
             pools: subnets.iter().copied().map(pool).collect(),
             ipv6: ipv6.is_some() || management.has_ipv6 && !management.has_default_subnets,
-            labels: [(labels::MANAGEMENT.into(), String::new())].into(),
+            labels: [label].into(),
             options: management.mtu.map(|mtu| (MTU_OPTION.into(), mtu.to_string())).into_iter().collect(),
             ..NetworkCreate::named(management.network.clone())
         };
@@ -581,6 +637,12 @@ impl Creator {
         if node.kind.is_own() && !self.names.is_empty() {
             labels.insert(labels::NAMES.into(), self.names.clone());
         }
+        if node.kind.is_own() {
+            let has_no_bridge = node.network_mode == NetworkMode::None || self.uses_plugin(node);
+            labels.insert(labels::ENGINE.into(), engine.runtime.program().into());
+            labels.insert(labels::ENGINE_ID.into(), id.into());
+            labels.insert(labels::ENGINE_BRIDGE.into(), (!has_no_bridge).to_string());
+        }
 
         let request = Adopt {
             name: self.current_name(&node.name).parse().expect("there is room for the mark"),
@@ -596,7 +658,7 @@ impl Creator {
         let call = Call::post(&["containers", "adopt"]).timeout(node_timeout(request.networks.len()));
         let created: Created = self.client.fetch(call.body(&request)).await?;
         created.warnings.iter().for_each(warn);
-        Ok(())
+        self.await_plugin(node, pid, id).await
     }
 
     /// Connects the links of the host or of an external container. An external container is not part of the lab; it runs in

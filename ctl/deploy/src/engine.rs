@@ -9,6 +9,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use vswitch_cli::client::Client;
 use vswitch_cli::failure::{CONFLICT, FAILED, Failure};
 use vswitch_cli::interrupt::{Stop, interrupted, stopped};
 use vswitch_lab::{Kind, Lab, Node, labels};
@@ -196,8 +197,16 @@ impl Engine {
         Engine { stop: Some(stop), ..self }
     }
 
-    pub fn with_env(self, env: BTreeMap<String, String>) -> Engine {
-        Engine { env, ..self }
+    pub fn with_env(mut self, env: BTreeMap<String, String>) -> Engine {
+        self.env.extend(env);
+        self
+    }
+
+    /// Returns this engine, configured so that Podman's plugin calls the client's daemon.
+    pub fn for_daemon(self, client: &Client) -> Engine {
+        // Podman may call the plugin from another directory.
+        let socket = std::path::absolute(client.socket()).unwrap_or_else(|_| client.socket().into());
+        self.with_env([("VSWITCH_HOST".into(), format!("unix://{}", socket.display()))].into())
     }
 
     /// Runs an engine command and returns its standard output.

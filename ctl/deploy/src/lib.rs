@@ -26,6 +26,7 @@ mod disk_owner;
 mod down;
 mod engine;
 mod engine_env;
+mod engine_exec;
 mod file;
 mod hosts;
 mod impairment_files;
@@ -58,6 +59,7 @@ pub use agent::serve;
 pub use discovery::NodeStatus;
 pub use down::down;
 pub use engine::{Engine, Runtime};
+pub use engine_exec::engine_exec_advice;
 pub use file::LabFile;
 pub use impairment_files::{ImpairmentFiles, upload_impairment_file};
 pub use names::{

@@ -23,13 +23,15 @@ pub const VERSION: u32 = 1;
 
 /// Revision of the protocol, which counts the additions to [`VERSION`]. It lets labs keep working while their hosts are being
 /// upgraded.
-pub const REVISION: u32 = CLEANUP_REVISION;
+pub const REVISION: u32 = MANAGEMENT_DRIVER_REVISION;
 /// Revision of the previous release. A host with an earlier one is refused.
 pub const OLDEST_REVISION: u32 = 6;
 /// First revision in which nodes without an image obey `privileged`, `cap-add` and `rootfs: /`.
 pub const PRIVILEGES_REVISION: u32 = 7;
 /// First revision that saves the copies that nodes have changed, and that has [`Request::Cleanup`].
 pub const CLEANUP_REVISION: u32 = 8;
+/// First revision that knows `mgmt: {driver: vswitch}`.
+pub const MANAGEMENT_DRIVER_REVISION: u32 = 9;
 
 /// A request to an agent. The serialized names are part of the protocol and must not change.
 #[derive(Debug, Serialize, Deserialize)]

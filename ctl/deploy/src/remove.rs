@@ -1,6 +1,6 @@
 //! Removes nodes, links and management networks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use vswitch_cli::client::{Call, Client};
@@ -135,7 +135,13 @@ impl Remover {
             Runtime::Podman => &["rm", "--force", "--volumes", "--ignore", "--time=0"],
         };
 
-        let engine = Engine::new(runtime);
+        let mut engine = Engine::new(runtime);
+        let has_plugin = runtime == Runtime::Podman
+            && self.client.fetch_bytes(Call::get(&["containers", &status.container_id])).await.is_ok();
+        if has_plugin {
+            engine = engine.for_daemon(&self.client);
+        }
+
         for container in containers {
             let call = [words, &[container]].concat();
             let removed = engine.call(&call, None).await;
@@ -146,18 +152,37 @@ impl Remover {
                 removed?;
             }
         }
+
+        if runtime == Runtime::Podman { self.forget_rules(status).await } else { Ok(()) }
+    }
+
+    /// Removes the rules that vswitchd keeps for a removed node's `eth0`. Podman does not tell plugins that a container is gone for good.
+    async fn forget_rules(&self, status: &NodeStatus) -> Result<(), Failure> {
+        let rules = status.impaired.iter().filter(|row| !row.to.is_empty());
+        let networks = BTreeSet::from_iter(rules.map(|row| &row.network));
+
+        for network in networks.into_iter().filter(|network| !self.networks.contains_key(*network)) {
+            let path = ["containers", &status.container_id, "interfaces", network.as_str(), "impairment"];
+            self.perform(Call::delete(&path)).await?;
+        }
         Ok(())
     }
 
     /// Removes all management networks that no container uses, regardless of which lab created them. The exception is another
-    /// lab's own network in an engine, because that lab may be about to start its first container.
+    /// lab's own network, because that lab may be about to start its first container.
     async fn remove_management(&self) -> Result<(), Failure> {
         let networks: Vec<Network> = self.client.fetch(Call::get(&["networks"])).await?;
         let containers: Vec<ContainerSummary> =
             self.client.fetch(Call::get(&["containers"]).query("all", "true")).await?;
 
-        for network in networks.iter().filter(|network| network.labels.contains_key(labels::MANAGEMENT)) {
-            if !containers.iter().any(|container| container.networks.contains(&network.name)) {
+        let members = |network: &Network| {
+            let name = network.name.clone();
+            containers.iter().filter(move |container| container.networks.contains(&name))
+        };
+
+        for network in networks.iter().filter(|network| labels::is_management_of(&network.labels, &self.lab))
+        {
+            if members(network).next().is_none() {
                 match self.perform(Call::delete(&["networks", &network.name])).await {
                     // Another lab has started to use the network.
                     Err(failure) if failure.code() == CONFLICT => {}
@@ -174,7 +199,10 @@ impl Remover {
             }
 
             for network in found.iter().flat_map(|list| list.split_whitespace()) {
-                if !is_unused(engine, network).await? {
+                // Docker would disconnect the containers that it does not know. A network of the plugin has Docker's ID.
+                let own = networks.iter().find(|own| own.id.starts_with(network));
+                let has_others = own.is_some_and(|own| members(own).any(|member| member.kind != "docker"));
+                if engine.runtime == Runtime::Docker && has_others || !is_unused(engine, network).await? {
                     continue;
                 }
 

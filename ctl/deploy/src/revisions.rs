@@ -4,13 +4,14 @@ use vswitch_cli::failure::{CONFLICT, Failure};
 use vswitch_lab::{HostName, Lab};
 
 use crate::coordinator::Coordinator;
-use crate::protocol::{Hello, PRIVILEGES_REVISION};
+use crate::protocol::{Hello, MANAGEMENT_DRIVER_REVISION, PRIVILEGES_REVISION};
 
 /// Names a setting in a host's part of a lab that needs a certain revision of the protocol.
 type FindSetting = fn(&Lab, &HostName) -> Option<String>;
 
 /// The revisions that added settings, each with the function that finds them.
-const SETTINGS: &[(u32, FindSetting)] = &[(PRIVILEGES_REVISION, privileges_or_host_root)];
+const SETTINGS: &[(u32, FindSetting)] =
+    &[(PRIVILEGES_REVISION, privileges_or_host_root), (MANAGEMENT_DRIVER_REVISION, management_driver)];
 
 /// Fails if a host would ignore or could not apply one of the lab's settings.
 pub fn check(lab: &Lab, coordinator: &Coordinator, here: &Hello) -> Result<(), Failure> {
@@ -24,6 +25,12 @@ pub fn check(lab: &Lab, coordinator: &Coordinator, here: &Hello) -> Result<(), F
         }
     }
     Ok(())
+}
+
+/// The driver is in the digests of all nodes, even of those outside the management network.
+fn management_driver(lab: &Lab, host: &HostName) -> Option<String> {
+    let has_nodes = lab.nodes.values().any(|node| node.kind.is_own() && node.host.as_ref() == Some(host));
+    (has_nodes && lab.management.driver.is_some()).then(|| "the driver of mgmt".into())
 }
 
 fn privileges_or_host_root(lab: &Lab, host: &HostName) -> Option<String> {

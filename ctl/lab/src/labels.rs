@@ -1,5 +1,7 @@
 //! Keys of the labels that mark a lab's containers and networks.
 
+use std::collections::BTreeMap;
+
 /// Label that holds the name of the lab.
 pub const LAB: &str = vswitch_proto::command::LAB_LABEL;
 
@@ -14,6 +16,11 @@ pub const KIND: &str = vswitch_proto::command::LAB_KIND_LABEL;
 /// Label that holds the container name of a Docker or Podman node. A container created from a committed image of the node
 /// inherits all labels, but its name differs from this label, so it is not mistaken for the node.
 pub const CONTAINER: &str = "lab.container";
+
+/// Labels that tie the adopted network namespace of a Docker or Podman node to its container.
+pub const ENGINE: &str = vswitch_proto::command::LAB_ENGINE_LABEL;
+pub const ENGINE_ID: &str = vswitch_proto::command::LAB_ENGINE_ID_LABEL;
+pub const ENGINE_BRIDGE: &str = vswitch_proto::command::LAB_ENGINE_BRIDGE_LABEL;
 
 /// Label that holds the API socket of the `vswitchd` for which a Docker or Podman node was created. Several daemons can share an
 /// engine. Nodes that were created by version 1.0.0-rc.1 or earlier do not have it.
@@ -35,7 +42,7 @@ pub const NETWORK: &str = "lab.network";
 /// Label that marks a management network, which is shared by all labs that use it.
 pub const MANAGEMENT: &str = "lab.management";
 
-/// Label that holds the name of the lab for which an engine's management network was created, if the network is not shared.
+/// Label that holds the name of the lab for which a management network was created, if the network is not shared.
 pub const OWN_MANAGEMENT: &str = "lab.own-management";
 
 /// Label that holds a comma-separated list of the container engines that the lab uses.
@@ -49,3 +56,8 @@ pub const VM_DIRECTORY: &str = vswitch_proto::qemu::DIRECTORY_LABEL;
 
 /// Label that holds the path of a virtual machine's disk image.
 pub const VM_IMAGE: &str = "vm.image";
+
+/// Whether a network with these labels is a management network that all labs share, or that belongs to `lab`.
+pub fn is_management_of(labels: &BTreeMap<String, String>, lab: &str) -> bool {
+    labels.contains_key(MANAGEMENT) || labels.get(OWN_MANAGEMENT).is_some_and(|owner| owner == lab)
+}

@@ -24,6 +24,7 @@ pub mod labels;
 pub mod levels;
 pub mod limits;
 pub mod links;
+pub mod management_driver;
 pub mod names;
 pub mod netem;
 pub mod node;

@@ -82,6 +82,10 @@ pub fn run_image(lab: &Lab, node: &Node, file: &str, joined: Option<&str>) -> Ve
                 let name = node.name_as_alias().filter(|name| *name != node.container);
                 words.extend(name.map(|name| format!("--network-alias={name}")));
             }
+            // Not every engine passes the host name on to plugins.
+            if lab.management.driver.is_some() {
+                words.push(format!("--network-alias={}", node.hostname));
+            }
             words.extend(node.extras.aliases.iter().map(|alias| format!("--network-alias={alias}")));
             words.extend(node.ipv4.map(|ip| format!("--ip={ip}")));
             words.extend(node.ipv6.map(|ip| format!("--ip6={ip}")));

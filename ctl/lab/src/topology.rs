@@ -13,6 +13,7 @@ use crate::hosts::Copies;
 use crate::levels::{Level, Text, hyphenated, unknown};
 use crate::limits::{NAME_BYTES_MAX, NODES_MAX, SETTINGS_BYTES_MAX, SETTINGS_WORDS_MAX};
 use crate::links::{End, Endpoint, Link, Network, link, networks};
+use crate::management_driver::Driver;
 use crate::node::{HOST, Kind, NetworkMode, Node, Places, address, boolean};
 use crate::own_network::Sharing;
 use crate::run_args::{IPV4, IPV6, SHARED_NETWORK};
@@ -53,6 +54,8 @@ pub struct Management {
     /// Name of the Linux bridge that Docker creates for the network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bridge: Option<InterfaceName>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub driver: Option<Driver>,
     /// Only the host that has read the file knows this.
     #[serde(skip)]
     pub sharing: Sharing,
@@ -182,6 +185,7 @@ pub fn read(text: &str, environment: &Environment<'_>) -> Result<(Lab, Vec<Probl
     let endpoints = links.iter().map(|link| link.ends.clone()).collect();
     let networks = networks(&name, &nodes, links)?;
     let mut lab = Lab { name, management: file.management, nodes, networks, links: endpoints, copies: None };
+    lab.apply_driver()?;
     match file.is_encrypted {
         Some(true) => lab.encrypt(),
         Some(false) => lab.decline_encryption(),
@@ -260,15 +264,19 @@ const MANAGEMENT_KEYS: &[&str] = &[
     "ipv6-gw",
     "ipv4-range",
     "ipv6-range",
+    "driver",
 ];
 const MANAGEMENT_ELSEWHERE: &[&str] = &["external-access", "driver-opts"];
 
 impl Management {
     fn read(entries: Vec<Entry>, warnings: &mut Vec<Problem>) -> Result<Management, Problem> {
         let mut texts = BTreeMap::new();
+        let mut driver = None;
         for Entry { place, key, value } in entries {
             let key = hyphenated(key, MANAGEMENT_KEYS.iter().copied());
-            if MANAGEMENT_KEYS.contains(&key.as_str()) {
+            if key == "driver" {
+                driver = Driver::read(place, value, warnings);
+            } else if MANAGEMENT_KEYS.contains(&key.as_str()) {
                 let text = Text { place: value.place, text: value.into_text(&format!("{key} of mgmt"))? };
                 texts.extend(Some((key, text)).filter(|(_, text)| !text.text.is_empty()));
             } else if MANAGEMENT_ELSEWHERE.contains(&key.as_str()) {
@@ -309,6 +317,7 @@ impl Management {
         Ok(Management {
             gateways,
             ranges,
+            driver,
             sharing: if network.is_some() { Sharing::Named } else { Sharing::IfNamesDiffer },
             bridge: address(given("bridge"), "interface name")?,
             network: network.unwrap_or_else(|| SHARED_NETWORK.parse().expect("it is a name")),

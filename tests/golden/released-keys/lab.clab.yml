@@ -5,6 +5,7 @@ prefix: released
 encrypted: true
 mgmt:
   network: keys
+  driver: vswitch
   bridge: br-keys
   mtu: 1400
   ipv4-subnet: 172.30.0.0/24

@@ -269,6 +269,15 @@ pub(super) fn a_lab_with_an_image_on_another_host(hosts: &mut [Docker]) {
     let repaired = nodes();
     assert!(repaired.0 == running.0 && repaired.1[1] != running.1[1], "{running:?}, then {repaired:?}");
 
+    // With vswitch's driver, each host has its own management network.
+    fs::write(one.path(file), [FAR, "mgmt: {driver: vswitch}\n"].concat()).expect("it can be written again");
+    assert_eq!(ssh.ctl(&["lab", "up", file]).code, 0);
+    two.wait_for_ping("clab-far-there", "192.0.2.1");
+    assert_eq!(two.ok(&["impair", "set", "there:eth0", "--delay=1ms"]), "clab-far-there:eth0\n");
+    let running = nodes();
+    ssh.ok(&["lab", "up", file]);
+    assert_eq!(nodes(), running);
+
     // Removing the node from vswitchd only leaves the same state as an interrupted start.
     two.ok(&["rm", "-f", "clab-far-there"]);
     assert_eq!(ssh.ok(&["lab", "down", file]), "far\n");

@@ -13,7 +13,7 @@ use vswitch_tests::lan::netns;
 use vswitch_tests::netns::inside;
 use vswitch_tests::node_settings;
 use vswitch_tests::pages::{Page, Step};
-use vswitch_tests::podman::Podman;
+use vswitch_tests::podman::{Podman, ROOTLESS};
 use vswitch_tests::process::Output;
 use vswitch_tests::process::Process;
 use vswitch_tests::rootless::User;
@@ -607,14 +607,6 @@ fn nodes_have_their_settings(podman: &Podman) {
     assert_eq!(fetch(podman, &[], "http://127.0.0.1:8080/hostname"), "web");
     assert_eq!(run_lab(podman, &["down", "--name=web"]).code, 0);
 }
-
-/// Script that configures rootless Podman, whose containers run without cgroups.
-const ROOTLESS: &str = r#"
-mount -t cgroup2 none /sys/fs/cgroup
-chmod -R a+rX /tmp/plugins /tmp/image
-sed -i 's/^runtime = .*/runtime = "crun"/; s/^log_driver/cgroups = "disabled"\nlog_driver/; /^network_config_dir/d' \
-    /tmp/containers.conf
-"#;
 
 /// Builds the command line for the user's `podman` with these arguments.
 fn podman<'a>(args: &[&'a str]) -> Vec<&'a str> {

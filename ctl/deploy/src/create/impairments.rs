@@ -35,7 +35,10 @@ impl Creator {
 
     /// Keeps all settings of the network namespace that a restarted Docker or Podman container has left.
     pub(super) fn keep_for_new_namespace(&self, status: &NodeStatus) -> Result<(), Failure> {
-        let settings = self.settings(status, |row| status.adopted == Some(row.container_id.to_string()));
+        // vswitchd itself keeps the rules of the engine's interface.
+        let settings = self.settings(status, |row| {
+            status.adopted == Some(row.container_id.to_string()) && row.network != self.lab.management.network
+        });
         self.keep(&status.node, settings)
     }
 

@@ -17,7 +17,7 @@ use super::outcome::print_created;
 use crate::args::{AttachArgs, ExecArgs, RunArgs, check_port_count};
 use crate::client::{Call, Client};
 use crate::detach::DetachKeys;
-use crate::failure::{CONFLICT, FAILED, Failure, complain, warn};
+use crate::failure::{CONFLICT, FAILED, Failure, UNREACHABLE, complain, warn};
 use crate::key_files;
 use crate::output::Shown;
 use crate::session::{End, Options, Session, SignalsTo};
@@ -320,6 +320,7 @@ pub async fn exec(client: &Client, args: ExecArgs) -> Result<u8, Failure> {
     let stdin = args.interactive && !args.detach;
     terminal::check_tty(stdin, args.tty)?;
 
+    let engine_flags = engine_flags(&args);
     let request = Exec {
         command: args.command,
         env: all_environment(&args.env_files, args.env)?,
@@ -330,7 +331,14 @@ pub async fn exec(client: &Client, args: ExecArgs) -> Result<u8, Failure> {
     };
 
     let size = terminal::size().filter(|_| request.tty);
-    let (stream, number) = client.exec(&args.container, &request, size).await?;
+    let (stream, number) = match client.exec(&args.container, &request, size).await {
+        Err(failure) if failure.code() != UNREACHABLE => {
+            let advice =
+                vswitch_deploy::engine_exec_advice(client, &args.container, &engine_flags, &request.command);
+            return Err(advice.await.unwrap_or(failure));
+        }
+        started => started?,
+    };
     if args.detach {
         return leave_running(stream).await;
     }
@@ -354,6 +362,19 @@ pub async fn exec(client: &Client, args: ExecArgs) -> Result<u8, Failure> {
         End::Exit(code) => Ok(exit_code(code)),
         End::Detached => Ok(detached()),
     }
+}
+
+/// Returns the flags of `exec` for Docker or Podman.
+fn engine_flags(args: &ExecArgs) -> Vec<String> {
+    let switches = [("-d", args.detach), ("-i", args.interactive), ("-t", args.tty)];
+    let mut flags =
+        Vec::from_iter(switches.into_iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag.to_owned()));
+
+    flags.extend(args.user.iter().flat_map(|user| ["-u".into(), user.clone()]));
+    flags.extend(args.workdir.iter().flat_map(|directory| ["-w".into(), directory.clone()]));
+    flags.extend(args.env.iter().flat_map(|variable| ["-e".into(), variable.clone()]));
+    flags.extend(args.env_files.iter().flat_map(|file| ["--env-file".into(), file.display().to_string()]));
+    flags
 }
 
 /// Detaches from a command in a container and leaves it running. Waits until the container's shim closes the connection, which
