@@ -5,6 +5,7 @@ use std::fs;
 use vswitch_tests::Host;
 use vswitch_tests::ctl::{assert_says, remedy};
 use vswitch_tests::docker::Docker;
+use vswitch_tests::lab::DATA_DIR;
 use vswitch_tests::pages::{Page, Step};
 use vswitch_tests::podman::{self, Podman};
 use vswitch_tests::process::Output;
@@ -231,6 +232,15 @@ fn the_network_follows_the_file(shell: &Shell<'_>) {
     shell.assert_reaches("e", "d");
 }
 
+fn the_network_has_the_files_settings(shell: &Shell<'_>) {
+    shell.write("mgmt: {driver: vswitch, mtu: 1400}", "nodes: {e: {IMAGE, mgmt-ipv4: 172.20.20.7}}");
+    shell.up();
+    assert_says(
+        &shell.quietly("vswitchctl lab exec e ip address show eth0"),
+        &["mtu 1400", "172.20.20.7/24"],
+    );
+}
+
 /// `hide_plugin` is a script that runs `lab up` without the plugin.
 fn refusals_change_nothing(shell: &Shell<'_>, hide_plugin: &str, plugin_remedy: &str) {
     shell.quietly("$engine network create other");
@@ -267,6 +277,7 @@ fn check_before_restart(shell: &Shell<'_>) -> String {
 fn check_after_restart(shell: &Shell<'_>, networks: &str, hide_plugin: &str, plugin_remedy: &str) {
     the_mixed_lab_works(shell);
     the_network_follows_the_file(shell);
+    the_network_has_the_files_settings(shell);
     refusals_change_nothing(shell, hide_plugin, plugin_remedy);
     a_network_of_the_user_stays(shell);
 
@@ -293,6 +304,18 @@ fn with_docker() {
         1,
         &["--runtime podman", "missing.sock"],
     );
+
+    // A daemon that has lost its store no longer knows Docker's network.
+    shell.write(DRIVER, "nodes: {a: {IMAGE}, b: {IMAGE}}");
+    shell.up();
+    docker.kill9();
+    docker.sh(&format!("rm -r {DATA_DIR}"));
+    docker.start();
+
+    let shell = Shell { host: &docker, prefix: &[], engine: "docker" };
+    assert_says(&shell.up(), &["recreating node a"]);
+    shell.assert_reaches("a", "b");
+    shell.quietly("vswitchctl lab down");
 }
 
 #[test]

@@ -202,9 +202,12 @@ pub fn summary(view: View<'_>, container: &Container, now: SystemTime) -> api::C
 }
 
 /// Returns whether a container record appears in listings. An external runtime's container has one record per endpoint, and only
-/// the first is listed. A running lab node stands for the records of its engine.
+/// the first is listed. A lab node stands for the records of its engine, unless only those are running, as after a restart.
 pub fn is_shown(state: &State, container: &Container) -> bool {
-    if state.node_of(container).is_some_and(|node| node.phase == Phase::Running) {
+    if state
+        .node_of(container)
+        .is_some_and(|node| node.phase == Phase::Running || container.phase != Phase::Running)
+    {
         return false;
     }
 
