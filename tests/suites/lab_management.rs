@@ -90,7 +90,8 @@ impl Shell<'_> {
     }
 
     fn rules(&self) -> String {
-        self.quietly("vswitchctl impair ls --format '{{.container}}:{{.interface}} {{.to}}'")
+        // On a busy machine, this warns about late frames.
+        self.run("vswitchctl impair ls --format '{{.container}}:{{.interface}} {{.to}}'").succeeded("ls")
     }
 }
 
