@@ -262,6 +262,8 @@ fn assert_older_host_runs_what_it_supports(first: &Host, ssh: &Ssh<'_>) {
         write(first, &text);
         assert_says(&ssh.ctl(&["lab", "up", FILE]).stderr, &["older vswitchctl", keys]);
     }
+    write(first, &format!("{SLOW}\nmgmt: {{driver: vswitch}}\n"));
+    assert_says(&ssh.ctl(&["lab", "up", FILE]).stderr, &["older vswitchctl", "the driver of mgmt"]);
     write(first, SLOW);
 }
 

@@ -85,6 +85,7 @@ mod lab_compatibility;
 mod lab_images;
 mod lab_impairments;
 mod lab_links;
+mod lab_management;
 mod lab_outcome;
 mod lab_routes;
 mod lab_vms;

@@ -32,6 +32,8 @@ pub const PRIVILEGES_REVISION: u32 = 7;
 pub const CLEANUP_REVISION: u32 = 8;
 /// First revision with `ipv4` and `ipv6` on links, and with `routes`.
 pub const ADDRESSES_REVISION: u32 = 9;
+/// First revision that knows `mgmt: {driver: vswitch}`.
+pub const MANAGEMENT_DRIVER_REVISION: u32 = 9;
 
 /// A request to an agent. The serialized names are part of the protocol and must not change.
 #[derive(Debug, Serialize, Deserialize)]

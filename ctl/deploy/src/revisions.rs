@@ -4,14 +4,17 @@ use vswitch_cli::failure::{CONFLICT, Failure};
 use vswitch_lab::{HostName, Lab};
 
 use crate::coordinator::Coordinator;
-use crate::protocol::{ADDRESSES_REVISION, Hello, PRIVILEGES_REVISION};
+use crate::protocol::{ADDRESSES_REVISION, Hello, MANAGEMENT_DRIVER_REVISION, PRIVILEGES_REVISION};
 
 /// Names a setting in a host's part of a lab that needs a certain revision of the protocol.
 type FindSetting = fn(&Lab, &HostName) -> Option<String>;
 
 /// The revisions that added settings, each with the function that finds them.
-const SETTINGS: &[(u32, FindSetting)] =
-    &[(PRIVILEGES_REVISION, privileges_or_host_root), (ADDRESSES_REVISION, addresses_or_routes)];
+const SETTINGS: &[(u32, FindSetting)] = &[
+    (PRIVILEGES_REVISION, privileges_or_host_root),
+    (ADDRESSES_REVISION, addresses_or_routes),
+    (MANAGEMENT_DRIVER_REVISION, management_driver),
+];
 
 /// Fails if a host would ignore or could not apply one of the lab's settings.
 pub fn check(lab: &Lab, coordinator: &Coordinator, here: &Hello) -> Result<(), Failure> {
@@ -31,6 +34,12 @@ fn addresses_or_routes(lab: &Lab, host: &HostName) -> Option<String> {
     let node = lab.nodes.values().find(|node| node.host.as_ref() == Some(host) && lab.is_addressed(node))?;
     let keys = if lab.addressing.has_routes { "'routes: auto'" } else { "ipv4 or ipv6 on a link" };
     Some(format!("{keys} for node {}", node.name))
+}
+
+/// The driver is in the digests of all nodes, even of those outside the management network.
+fn management_driver(lab: &Lab, host: &HostName) -> Option<String> {
+    let has_nodes = lab.nodes.values().any(|node| node.kind.is_own() && node.host.as_ref() == Some(host));
+    (has_nodes && lab.management.driver.is_some()).then(|| "the driver of mgmt".into())
 }
 
 fn privileges_or_host_root(lab: &Lab, host: &HostName) -> Option<String> {
