@@ -355,6 +355,8 @@ fn mistakes_are_refused_before_the_program_starts() {
         "add the capability SYS_ADMIN",
     );
 
+    refused(&format!("unshare -rpf {RUN} --delay 1ms"), 125, "/proc belongs to another PID namespace");
+
     host.sh("chmod 0600 /run/own/tun");
     refused(&format!("{RUN} --delay 1ms"), 125, "chmod 0666 /dev/net/tun");
 }

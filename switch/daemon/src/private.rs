@@ -9,7 +9,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use clap::Parser;
 use nix::mount::MsFlags;
 use nix::sys::signal::{SigSet, Signal, kill};
@@ -67,6 +67,7 @@ pub fn run(commit: &'static str) -> anyhow::Result<()> {
 
 /// Starts the thread that stays in `namespace`, and returns its ID.
 fn spawn_resident(namespace: NetNs) -> anyhow::Result<u32> {
+    let id = namespace.id();
     let (sender, entered) = mpsc::channel();
     thread::Builder::new().spawn(move || {
         namespace.run(move || {
@@ -74,7 +75,14 @@ fn spawn_resident(namespace: NetNs) -> anyhow::Result<u32> {
             stop_at_end_of_input();
         })
     })?;
-    entered.recv().context("cannot enter the program's network namespace")
+    let thread = entered.recv().context("cannot enter the program's network namespace")?;
+
+    // In a foreign /proc, the ID names another process, and all processes in that one's network would be ended with the program.
+    ensure!(
+        NetNs::of_pid(thread).is_ok_and(|found| found.id() == id),
+        "/proc belongs to another PID namespace; mount a new one, for example with unshare --mount-proc"
+    );
+    Ok(thread)
 }
 
 fn stop_at_end_of_input() {
