@@ -94,7 +94,8 @@ impl SelectedLab {
         let status = if container.kind == "adopted" {
             engine_node(container).await
         } else {
-            Some(NodeStatus { container_id: container.id.clone(), ..NodeStatus::default() })
+            let hosts_file = container.labels.get(labels::HOSTS_FILE).cloned();
+            Some(NodeStatus { container_id: container.id.clone(), hosts_file, ..NodeStatus::default() })
         };
         Ok(status.map(|status| NodeStatus { name: container.names.clone(), kind: kind.into(), ..status }))
     }
@@ -145,8 +146,10 @@ async fn engine_node(adopted: &ContainerSummary) -> Option<NodeStatus> {
         if let Some(found) =
             found.into_iter().find(|found| *namespace == format!("/proc/{}/ns/net", found.state.pid))
         {
+            let hosts_file = found.label(labels::HOSTS_FILE).map(String::from);
             return Some(NodeStatus {
                 container_id: found.id,
+                hosts_file,
                 namespace: namespace.clone(),
                 runtime: Some(runtime),
                 ..NodeStatus::default()
@@ -192,7 +195,7 @@ pub async fn list(client: &Client) -> Result<Vec<LabRow>, Failure> {
 }
 
 /// Finds a node that can run commands. Returns the lab's name, the node, and the node's host if that is not the local host.
-/// The node's status may have only what is needed to enter it: its kind, runtime, container and network namespace.
+/// The node's status may have only what is needed to enter it: its kind, runtime, container, network namespace and hosts file.
 pub async fn locate(
     client: &Client,
     selector: &Selector,
