@@ -116,6 +116,18 @@ fn check_lab(lab: &Lab, segments: &[usize]) -> Result<(), Problem> {
             );
             return Err(Problem::at(end.place, message));
         }
+
+        // Forwarding would also join that container's own networks, and would outlast the lab.
+        if let NetworkMode::Container(other) = &lab.nodes[&end.node].network_mode
+            && lab.links.iter().flatten().filter(|own| own.node == end.node).count() > 1
+        {
+            let message = format!(
+                "'routes: auto' would make a router of {other}, which is not part of the lab; give {} only one link, or use ipv4 \
+                 and exec instead of 'routes: auto'",
+                end.node
+            );
+            return Err(Problem::at(end.place, message));
+        }
     }
 
     let count = segments.iter().max().map_or(0, |last| last + 1);

@@ -92,11 +92,13 @@ fn unusable_addresses_are_warnings_unless_routes_need_them() {
 
 #[test]
 fn labs_that_cannot_be_routed_are_refused() {
-    let nodes = format!("{NODES}, far: {{kind: ext-container}}");
+    let nodes =
+        format!("{NODES}, far: {{kind: ext-container}}, side: {{image: i, network-mode: 'container:db'}}");
     for (short, expected) in [
         (&["a far"][..], "cannot configure far"),
         (&["a host"], "cannot configure host"),
         (&["a macvlan"], "cannot configure macvlan"),
+        (&["a side", "b side"], "would make a router of db"),
         (&["a s ipv4: [10.0.0.1/24]", "b s"], "b:eth2 has no ipv4"),
         (&["a b ipv4: [10.0.0.1/24, 10.0.1.1/24]"], "its segment has the subnet 10.0.0.0/24"),
         (&["a b ipv4: [10.0.0.1/24, 10.0.0.1/24]"], "so has another interface"),
@@ -108,6 +110,7 @@ fn labs_that_cannot_be_routed_are_refused() {
         assert!(refusal.contains(expected), "{refusal}");
     }
     assert!(addresses(&lab(AUTO, NODES, &["a b"; 255]), "b").ends_with("198.19.255.2/24"));
+    assert!(try_read(AUTO, &nodes, &links(&["a side"])).is_ok());
     assert!(try_read("routes: yes", NODES, &[]).unwrap_err().contains("expected 'auto'"));
 }
 
