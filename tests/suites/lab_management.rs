@@ -167,7 +167,7 @@ const MIXED: &str = "nodes: {
     b: {IMAGE},
     c: {IMAGE, env: {EDITED: x}, exec: [ip address add 192.0.2.3/24 dev eth1]},
     d: {}
-  }, links: [{endpoints: ['a:eth1', 'c:eth1']}]";
+  }, links: [{endpoints: ['a:eth1', 'c:eth1'], ipv4: [192.0.2.1/24, 192.0.2.3/24]}]";
 
 fn a_partition_outlasts_its_containers(shell: &Shell<'_>) {
     let rules = shell.rules();
@@ -191,6 +191,12 @@ fn a_partition_outlasts_its_containers(shell: &Shell<'_>) {
     shell.up();
     shell.assert_reaches("a", "192.0.2.3");
     shell.quietly("vswitchctl impair set a --to c --loss 100%");
+
+    // It also covers a route to the link's address through the management network.
+    let neighbor = "$(vswitchctl lab inspect --format '{{.node}} {{.ipv4_address}}' | sed -n 's/^d //p')";
+    shell.quietly(&format!("vswitchctl lab exec a ip route add 192.0.2.3/32 via {neighbor}"));
+    assert_says(&shell.run("vswitchctl trace a 192.0.2.3").stdout, &["through eth0", "impair_loss"]);
+    shell.quietly("vswitchctl lab exec a ip route del 192.0.2.3/32");
 }
 
 fn the_mixed_lab_works(shell: &Shell<'_>) {

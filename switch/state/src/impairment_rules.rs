@@ -161,7 +161,8 @@ pub fn addresses_by_name<'a>(
 
 /// Returns the addresses on the links of a named node. Only the sender's own lab counts, because labs can have the same addresses.
 pub fn link_addresses<'a>(view: View<'a>, sender: &ContainerId, name: &Name) -> &'a [LinkAddress] {
-    let lab = view.local.container(sender).and_then(|sender| sender.labels().get(LAB_LABEL));
+    let sender = view.local.container(sender).map(|record| view.local.node_of(record).unwrap_or(record));
+    let lab = sender.and_then(|sender| sender.labels().get(LAB_LABEL));
     let mut nodes = lab.and_then(|lab| view.link_addresses.get(lab)).into_iter().flatten();
     nodes.find(|node| node.container == *name).map_or(&[], |node| &node.addresses)
 }
@@ -254,11 +255,16 @@ pub fn partition_exceptions(view: View<'_>, link: LinkRules<'_>) -> BTreeSet<Des
 /// Returns the containers with a rule that names a container whose addresses may have changed.
 pub(crate) fn affected_containers(old: View<'_>, new: View<'_>) -> Vec<ContainerId> {
     let mut names = BTreeSet::new();
+    // An engine's records are part of a lab only while their node exists.
+    let mut records: BTreeSet<ContainerId> = BTreeSet::new();
     for change in new.local.changed_containers(old.local) {
         let before = change.before.map(name_in_rules);
         let after = change.after.map(name_in_rules);
         if before != after {
             names.extend(before.into_iter().chain(after));
+            for node in change.before.into_iter().chain(change.after) {
+                records.extend(new.local.engine_records(node).map(|record| record.id));
+            }
         }
     }
 
@@ -283,7 +289,7 @@ pub(crate) fn affected_containers(old: View<'_>, new: View<'_>) -> Vec<Container
 
     new.local
         .containers_with(Feature::ImpairmentRules)
-        .filter(|container| has_rule_for(container, &names))
+        .filter(|container| records.contains(&container.id) || has_rule_for(container, &names))
         .map(|container| container.id)
         .collect()
 }
