@@ -2,9 +2,12 @@
 
 vswitch_needs::needs!(Root);
 
+use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
 
+use nix::sys::socket::{self, AddressFamily, SockFlag, SockType, SockaddrIn, sockopt};
 use vswitch_tests::cluster::{PORT, address, address_v6};
 use vswitch_tests::ctl::assert_says;
 use vswitch_tests::endpoint::Endpoint;
@@ -83,6 +86,15 @@ fn has_device(lab: &Lab) -> bool {
     links.contains("vxlan") || links.contains("worker")
 }
 
+/// Binds the VXLAN port on the loopback address, in the only way that gets past the daemon's reservation.
+fn share_port_as_root() -> OwnedFd {
+    let rival =
+        socket::socket(AddressFamily::Inet, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None).unwrap();
+    socket::setsockopt(&rival, sockopt::ReusePort, &true).unwrap();
+    socket::bind(rival.as_raw_fd(), &SockaddrIn::new(127, 0, 0, 1, 4789)).unwrap();
+    rival
+}
+
 fn cluster_over_ipv6() -> Cluster {
     let mut cluster = Cluster::without_daemons();
     for index in 0..2 {
@@ -159,8 +171,15 @@ fn the_workers_keep_receiving_if_the_device_cannot_start() {
     let guests = [Peer::guest(one, "near", "plain"), Peer::guest(two, "far", "plain")];
     let between_guests = Connection::between(&guests[0], &guests[1]);
 
-    // The device needs the port on all addresses, and fails only after the sockets have released it.
-    let rival = inside(&netns(one), || UdpSocket::bind("127.0.0.1:4789")).unwrap();
+    // The device needs the port on all addresses, so the daemon reserves them.
+    assert_received_by(one, FOR_GUESTS);
+    for other in ["127.0.0.1:4789", "[::1]:4789"] {
+        let refusal = inside(&netns(one), || UdpSocket::bind(other)).unwrap_err();
+        assert_eq!(refusal.kind(), ErrorKind::AddrInUse, "{other}");
+    }
+
+    // With a rival, the device fails only after the sockets have released the port.
+    let rival = inside(&netns(one), share_port_as_root);
     one.run_idle("first", &["--net=plain"]);
     assert_received_by(one, "workers (the VXLAN device cannot bind UDP port 4789");
     assert!(!has_device(one));

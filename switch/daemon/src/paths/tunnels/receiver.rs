@@ -33,7 +33,7 @@ pub fn open(vtep: IpAddr, choice: ReceiverChoice, daemon: &Daemon) -> Result<Rec
 
     let receiver = match prepare_device(vtep, choice, daemon) {
         Err(reason) if has_receiving_sockets => Ok(Receiver::Workers(reason)),
-        device => hand_over(vtep, device, daemon),
+        device => hand_over(vtep, device, choice, daemon),
     };
 
     // A device whose sending sockets failed to open still forwards for containers.
@@ -50,8 +50,8 @@ pub fn close(daemon: &Daemon) -> Result<(), String> {
     Ok(())
 }
 
-/// Builds the VXLAN device without starting it, or returns the reason why the workers must receive.
-fn prepare_device(vtep: IpAddr, choice: ReceiverChoice, daemon: &Daemon) -> Result<Device<'_>, String> {
+/// Returns the fabric for the VXLAN device, or the reason why this daemon never uses the device.
+fn fabric_for_device(vtep: IpAddr, daemon: &Daemon) -> Result<&Fabric, String> {
     let config = &daemon.config;
     let Some(fabric) = daemon.fabrics.ebpf.as_ref().ok().filter(|_| daemon.makes_veth()) else {
         return Err("overlay networks use TAP interfaces".into());
@@ -63,16 +63,28 @@ fn prepare_device(vtep: IpAddr, choice: ReceiverChoice, daemon: &Daemon) -> Resu
     if vtep.is_loopback() {
         return Err("the VXLAN address is a loopback address".into());
     }
+    Ok(fabric)
+}
+
+/// Builds the VXLAN device without starting it, or returns the reason why the workers must receive.
+fn prepare_device(vtep: IpAddr, choice: ReceiverChoice, daemon: &Daemon) -> Result<Device<'_>, String> {
+    let fabric = fabric_for_device(vtep, daemon)?;
     if !choice.wants_device() {
         return Err(choice.reason().into());
     }
 
+    let config = &daemon.config;
     let prepared = fabric.prepare_tunnel((vtep, config.vxlan_port).into(), &daemon.dataplane, config.workers);
     Ok(Device { fabric, index: prepared.map_err(report_device_failure)? })
 }
 
 /// Closes the old sockets, starts or stops the device, and opens the new sockets.
-fn hand_over(vtep: IpAddr, device: Result<Device<'_>, String>, daemon: &Daemon) -> Result<Receiver, String> {
+fn hand_over(
+    vtep: IpAddr,
+    device: Result<Device<'_>, String>,
+    choice: ReceiverChoice,
+    daemon: &Daemon,
+) -> Result<Receiver, String> {
     let config = &daemon.config;
     close_sockets(daemon)?;
 
@@ -94,7 +106,11 @@ fn hand_over(vtep: IpAddr, device: Result<Device<'_>, String>, daemon: &Daemon) 
         gso: config.udp_gso,
         gro: config.udp_gro,
     };
-    let underlay = Underlay::open(sockets).map_err(|error| error.to_string())?;
+    let mut underlay = Underlay::open(sockets).map_err(|error| error.to_string())?;
+    if !choice.wants_device() && fabric_for_device(vtep, daemon).is_ok() {
+        underlay.reserve_port();
+    }
+
     report_offloads(&sockets, &underlay, daemon);
     daemon.dataplane.set_underlay(Some(underlay)).map_err(|error| error.to_string())?;
 
