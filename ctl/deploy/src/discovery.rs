@@ -359,7 +359,7 @@ fn label(labels: &BTreeMap<String, String>, key: &str) -> String {
 }
 
 impl NodeStatus {
-    fn labeled(labels: &BTreeMap<String, String>) -> NodeStatus {
+    pub(crate) fn labeled(labels: &BTreeMap<String, String>) -> NodeStatus {
         NodeStatus {
             lab_name: label(labels, labels::LAB),
             node: label(labels, labels::NODE),
@@ -430,7 +430,7 @@ impl NodeStatus {
         }
     }
 
-    fn of_engine(runtime: Runtime, container: Inspected) -> NodeStatus {
+    pub(crate) fn of_engine(runtime: Runtime, container: Inspected) -> NodeStatus {
         let owner_of_network = container.owner_of_network().map(String::from);
         let volume = container.volume();
         let endpoints = container.network_settings.networks.unwrap_or_default();

@@ -91,12 +91,14 @@ impl SelectedLab {
             return Ok(None);
         }
 
-        let status = if container.kind == "adopted" {
-            engine_node(container).await
-        } else {
-            Some(NodeStatus { container_id: container.id.clone(), ..NodeStatus::default() })
-        };
-        Ok(status.map(|status| NodeStatus { name: container.names.clone(), kind: kind.into(), ..status }))
+        if container.kind == "adopted" {
+            return Ok(engine_node(container).await);
+        }
+        Ok(Some(NodeStatus {
+            name: container.names.clone(),
+            container_id: container.id.clone(),
+            ..NodeStatus::labeled(&container.labels)
+        }))
     }
 
     /// Returns the lab's nodes on this host and on `hosts`. Fails if there are none.
@@ -141,16 +143,9 @@ async fn engine_node(adopted: &ContainerSummary) -> Option<NodeStatus> {
     for runtime in label(adopted, labels::RUNTIMES).split(',').filter_map(Runtime::named) {
         // The search of the whole lab reports an engine that fails.
         let Ok(found) = Engine::new(runtime).inspect(&[&adopted.names]).await else { continue };
-        let namespace = &adopted.command;
-        if let Some(found) =
-            found.into_iter().find(|found| *namespace == format!("/proc/{}/ns/net", found.state.pid))
-        {
-            return Some(NodeStatus {
-                container_id: found.id,
-                namespace: namespace.clone(),
-                runtime: Some(runtime),
-                ..NodeStatus::default()
-            });
+        let mut statuses = found.into_iter().map(|found| NodeStatus::of_engine(runtime, found));
+        if let Some(status) = statuses.find(|status| status.namespace == adopted.command) {
+            return Some(status);
         }
     }
     None
@@ -192,7 +187,7 @@ pub async fn list(client: &Client) -> Result<Vec<LabRow>, Failure> {
 }
 
 /// Finds a node that can run commands. Returns the lab's name, the node, and the node's host if that is not the local host.
-/// The node's status may have only what is needed to enter it: its kind, runtime, container and network namespace.
+/// The node's status may have only what is needed to enter it: its labels, runtime, container and network namespace.
 pub async fn locate(
     client: &Client,
     selector: &Selector,
