@@ -134,6 +134,21 @@ mod tests {
     }
 
     #[test]
+    fn a_log_continues_after_a_rotation_that_was_cut_short() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || Writer::open(dir.path(), LogLimits::default()).unwrap();
+        open().append(Stream::Stdout, b"one\ntwo\n", UNIX_EPOCH);
+        fs::rename(dir.path().join("log"), dir.path().join("log.1")).unwrap();
+
+        open().append(Stream::Stdout, b"three\n", UNIX_EPOCH);
+        assert_eq!(text(&mut Reader::open(dir.path()).unwrap()), "one\ntwo\nthree\n");
+        assert_eq!(text(&mut Reader::open_tail(dir.path(), 2).unwrap()), "two\nthree\n");
+
+        fs::remove_file(dir.path().join("log.1")).unwrap();
+        assert_eq!(read(&mut Reader::open(dir.path()).unwrap()).1, [gap(2, 8, true)]);
+    }
+
+    #[test]
     fn a_tail_is_whole_while_the_log_rotates() {
         const LINES: u64 = 3000;
         let dir = tempfile::tempdir().unwrap();

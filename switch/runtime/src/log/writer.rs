@@ -8,7 +8,9 @@ use std::time::SystemTime;
 
 use vswitch_proto::command::LogLimits;
 
-use super::entry::{Amount, ENTRY_BYTES_MAX, Entry, Header, Stream, header_of, measure, path_of, rfc3339};
+use super::entry::{
+    Amount, ENTRY_BYTES_MAX, Entry, Header, Stream, header_of, measure, open_existing, path_of, rfc3339,
+};
 use vswitch_sys::replace::ignore_absent;
 
 /// Maximum size of one write, in bytes, unless a single entry is larger.
@@ -35,7 +37,10 @@ impl Writer {
     /// Opens the log in `dir` for appending, and creates it if necessary.
     pub(crate) fn open(dir: &Path, limits: LogLimits) -> io::Result<Writer> {
         let file = open_append(&path_of(dir, 0))?;
-        let header = header_of(&file)?.unwrap_or_default();
+        let header = match header_of(&file)? {
+            Some(header) => header,
+            None => header_after_older_files(dir)?,
+        };
         let length = file.metadata()?.len();
         let mut writer = Writer {
             dir: dir.into(),
@@ -143,6 +148,18 @@ impl Writer {
     pub(super) fn file_number(&self) -> u64 {
         self.number
     }
+}
+
+/// Returns the header for a current file that is empty. A crash or a full disk during a rotation leaves such a file, and readers
+/// find it only if its number follows those of the older files.
+fn header_after_older_files(dir: &Path) -> io::Result<Header> {
+    for place in 1..LogLimits::FILES_MAX {
+        let Some(file) = open_existing(&path_of(dir, place))? else { break };
+        let Some(header) = header_of(&file)? else { continue };
+        let held = measure(&file, file.metadata()?.len())?;
+        return Ok(Header { file: header.file + 1, before: header.before.plus(held) });
+    }
+    Ok(Header::default())
 }
 
 fn open_append(path: &Path) -> io::Result<File> {
