@@ -12,6 +12,7 @@ use vswitch_lab::{HOST, bridges, labels};
 use vswitch_proto::api::{ContainerSummary, Error, Info, Network, Port};
 use vswitch_proto::command::{Destination, Direction};
 
+use crate::query::containers_named;
 use crate::{artifacts, directory, remote_nodes};
 
 /// The meaning of `NODE` or `NODE:INTERFACE`.
@@ -31,6 +32,45 @@ struct Rank {
     is_here: bool,
     /// Whether it is a container rather than a bridge.
     is_container: bool,
+}
+
+/// Containers, indexed by their names, their names in a lab, and the names of the lab's bridges that they are on.
+struct Candidates<'a> {
+    all: &'a [ContainerSummary],
+    by_name: BTreeMap<&'a str, Vec<&'a ContainerSummary>>,
+}
+
+impl<'a> Candidates<'a> {
+    fn new(all: &'a [ContainerSummary]) -> Candidates<'a> {
+        let mut by_name: BTreeMap<&str, Vec<&ContainerSummary>> = BTreeMap::new();
+        for container in all {
+            let own = [container.names.as_str(), label(container, labels::NODE)];
+            let bridges = bridges_of(container).flat_map(|(network, bridge)| [network.as_str(), bridge]);
+            for name in own.into_iter().chain(bridges) {
+                by_name.entry(name).or_default().push(container);
+            }
+        }
+        Candidates { all, by_name }
+    }
+}
+
+/// Returns the networks of a container that belong to its lab, each with its name in the lab.
+fn bridges_of(container: &ContainerSummary) -> impl Iterator<Item = (&String, &str)> {
+    let lab = label(container, labels::LAB);
+    container
+        .networks
+        .iter()
+        .filter_map(move |network| Some((network, network.strip_prefix(lab)?.strip_prefix('-')?)))
+}
+
+/// Whether the topology file of a container's lab is in the current directory.
+fn is_here(container: &ContainerSummary) -> bool {
+    Path::new(label(container, labels::FILE)).parent() == Some(&std::env::current_dir().unwrap_or_default())
+}
+
+/// Splits `NODE` or `NODE:INTERFACE`.
+fn split(link: &str) -> (&str, Option<&str>) {
+    link.rsplit_once(':').map_or((link, None), |(name, port)| (name, Some(port)))
 }
 
 /// Replaces the names of lab nodes in `NODE:INTERFACE` with the names of their containers, for an impairment. The frames that a
@@ -56,6 +96,10 @@ pub async fn resolve_links(
 /// Replaces the names of lab nodes among the destinations of a rule with the names of their containers. Only the nodes in the lab
 /// of the sending container count, because several labs may have the same nodes.
 pub fn resolve_destinations(all: &[ContainerSummary], sender: &str, to: &[Destination]) -> Vec<Destination> {
+    if to.is_empty() {
+        return Vec::new();
+    }
+
     let lab = all
         .iter()
         .find(|container| container.names == sender)
@@ -92,7 +136,17 @@ pub async fn resolve_node(client: &Client, objects: &str, name: &mut String) -> 
         _ => {}
     }
 
-    match resolve(client, &containers(client).await?, name, objects != "containers").await? {
+    let with_bridges = objects != "containers";
+    let (node, _) = split(name);
+    let mut candidates = containers_named(client, node).await?;
+    let outranks_bridges = |container: &ContainerSummary| {
+        container.names == node || label(container, labels::NODE) == node && is_here(container)
+    };
+    if with_bridges && !candidates.iter().any(outranks_bridges) {
+        candidates = containers(client).await?;
+    }
+
+    match resolve(client, &Candidates::new(&candidates), name, with_bridges).await? {
         Resolved::Name(found) => *name = found,
         Resolved::BridgePort { peer } => {
             complain(format_args!(
@@ -107,7 +161,9 @@ pub async fn resolve_node(client: &Client, objects: &str, name: &mut String) -> 
 /// Fails if vswitchd would take the name of a lab node for the start of another container's ID. Commands that do not accept the
 /// names of nodes call this instead of [`resolve_node`].
 pub async fn refuse_node_as_id(client: &Client, name: &str) -> Result<(), Failure> {
-    if !may_be_id_prefix(name) {
+    if !may_be_id_prefix(name)
+        || containers_named(client, name).await?.iter().any(|found| found.names == name)
+    {
         return Ok(());
     }
 
@@ -116,7 +172,7 @@ pub async fn refuse_node_as_id(client: &Client, name: &str) -> Result<(), Failur
         return Ok(());
     }
 
-    match resolve(client, &all, name, false).await? {
+    match resolve(client, &Candidates::new(&all), name, false).await? {
         Resolved::Name(container) if container != name => Err(Failure::new(
             CONFLICT,
             format_args!(
@@ -142,9 +198,10 @@ async fn resolve_all(
     all: &[ContainerSummary],
     links: &[String],
 ) -> Result<Vec<Resolved>, Failure> {
+    let candidates = Candidates::new(all);
     let mut resolved = Vec::new();
     for link in links {
-        resolved.push(resolve(client, all, link, true).await?);
+        resolved.push(resolve(client, &candidates, link, true).await?);
     }
     Ok(resolved)
 }
@@ -152,27 +209,23 @@ async fn resolve_all(
 /// Resolves one name to the candidate with the highest [`Rank`].
 async fn resolve(
     client: &Client,
-    all: &[ContainerSummary],
+    candidates: &Candidates<'_>,
     link: &str,
     with_bridges: bool,
 ) -> Result<Resolved, Failure> {
-    let (name, interface) = link.rsplit_once(':').map_or((link, None), |(name, port)| (name, Some(port)));
-    let directory = std::env::current_dir().unwrap_or_default();
+    let (name, interface) = split(link);
 
     // The candidates by their full names, each with a container of its lab.
     let mut found = BTreeMap::new();
-    for container in all {
-        let is_here = Path::new(label(container, labels::FILE)).parent() == Some(&directory);
-        let prefix = format!("{}-", label(container, labels::LAB));
-        let is_bridge = |network: &&String| {
-            network.strip_prefix(&prefix).is_some_and(|bridge| bridge == name || *network == name)
-        };
-
+    for container in candidates.by_name.get(name).into_iter().flatten().copied() {
+        let is_here = is_here(container);
         let rank = Rank { is_exact: container.names == name, is_here, is_container: true };
         if rank.is_exact || container.labels.get(labels::NODE).is_some_and(|node| node == name) {
             found.insert(&container.names, (rank, container));
         }
-        for network in container.networks.iter().filter(|network| with_bridges && is_bridge(network)) {
+        for (network, _) in bridges_of(container)
+            .filter(|(network, bridge)| with_bridges && (*bridge == name || *network == name))
+        {
             found
                 .entry(network)
                 .or_insert((Rank { is_exact: false, is_here, is_container: false }, container));
@@ -194,7 +247,7 @@ async fn resolve(
         }
         (Some((full_name, _)), None) => Resolved::Name(full_name.clone()),
         (Some((network, (rank, member))), Some(port)) if !rank.is_container => {
-            Resolved::BridgePort { peer: peer(all, member, network, port)? }
+            Resolved::BridgePort { peer: peer(candidates.all, member, network, port)? }
         }
         (Some((_, (_, node))), Some(port)) => Resolved::Name(interface_of(client, node, port).await?),
     })
