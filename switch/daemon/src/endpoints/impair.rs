@@ -382,7 +382,8 @@ fn check_names(
     let Some(emulation) = emulation else { return Ok(()) };
     let mut names = names(to);
     let Some(network) = view.network(&link.network).filter(|network| network.pools.is_empty()) else {
-        return names.try_for_each(|name| check_name(view, link, name));
+        let networks = paths::networks_by_name(view, to);
+        return names.try_for_each(|name| check_name(view, link, name, &networks[name.as_str()]));
     };
 
     if to.iter().filter_map(Destination::name).any(|name| paths::knows_addresses(view, link, name)) {
@@ -398,15 +399,18 @@ fn check_names(
 
 /// Checks that a rule on a wire or a bridge names one of its members, if it names any container.
 fn check_neighbors(view: View<'_>, link: &Link, to: &[Destination]) -> Result<(), Error> {
-    let is_neighbor = |name| {
+    if has_addresses(view, &link.network) {
+        return Ok(());
+    }
+
+    let networks = paths::networks_by_name(view, to);
+    let is_neighbor = |name: &Name| {
         is_named_already(link, name)
-            || paths::networks_of(view, name).contains(&link.network)
+            || networks[name.as_str()].contains(&link.network)
             || paths::knows_addresses(view, link, name)
     };
     match names(to).next() {
-        Some(name) if !has_addresses(view, &link.network) && !names(to).any(is_neighbor) => {
-            Err(unknown_addresses(name))
-        }
+        Some(name) if !names(to).any(is_neighbor) => Err(unknown_addresses(name)),
         _ => Ok(()),
     }
 }
@@ -425,7 +429,8 @@ fn is_named_already(link: &Link, name: &Name) -> bool {
 }
 
 /// Checks that vswitch knows the addresses at which an interface reaches a container, or will know them once that container starts.
-fn check_name(view: View<'_>, link: &Link, name: &Name) -> Result<(), Error> {
+/// `networks` are those of the container.
+fn check_name(view: View<'_>, link: &Link, name: &Name, networks: &BTreeSet<NetworkId>) -> Result<(), Error> {
     if is_named_already(link, name) {
         return Ok(());
     }
@@ -437,7 +442,7 @@ fn check_name(view: View<'_>, link: &Link, name: &Name) -> Result<(), Error> {
         return Ok(());
     }
 
-    if !paths::networks_of(view, name).iter().any(|network| has_addresses(view, network)) {
+    if !networks.iter().any(|network| has_addresses(view, network)) {
         return Err(unknown_name(name));
     }
     Ok(())

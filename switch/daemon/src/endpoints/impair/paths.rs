@@ -2,7 +2,7 @@
 //!
 //! A rule belongs to one link, but users think of two containers, which may share several networks.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
@@ -34,6 +34,7 @@ struct Peer<'a> {
 
 /// Returns the containers among the destinations, except the sender.
 fn peers<'a>(view: View<'_>, sender: &Links, to: &'a [Destination]) -> Vec<Peer<'a>> {
+    let networks = networks_by_name(view, to);
     let mut peers = Vec::new();
     for destination in to {
         let Destination::Container(name) = destination else { continue };
@@ -41,17 +42,31 @@ fn peers<'a>(view: View<'_>, sender: &Links, to: &'a [Destination]) -> Vec<Peer<
             continue;
         }
 
-        peers.push(Peer { name, networks: networks_of(view, name) });
+        peers.push(Peer { name, networks: networks[name.as_str()].clone() });
     }
     peers
 }
 
-/// Returns the networks that the container with a name is connected to, on any node.
-pub fn networks_of(view: View<'_>, name: &Name) -> BTreeSet<NetworkId> {
-    let local = view.local.containers().filter(|container| name_in_rules(container) == name.as_str());
-    let local = local.flat_map(|container| &container.attachments).map(|attachment| attachment.network);
-    let leases = view.shared.leases().filter(|lease| names_of_lease(lease).any(|own| own == name.as_str()));
-    local.chain(leases.filter(|lease| lease.node != view.me).map(|lease| lease.network)).collect()
+/// Returns an entry for each name among the destinations, with the networks that its container is connected to on any node.
+pub fn networks_by_name<'a>(view: View<'_>, to: &'a [Destination]) -> BTreeMap<&'a str, BTreeSet<NetworkId>> {
+    let mut found: BTreeMap<&str, BTreeSet<NetworkId>> =
+        to.iter().filter_map(Destination::name).map(|name| (name.as_str(), BTreeSet::new())).collect();
+    if found.is_empty() {
+        return found;
+    }
+
+    for container in view.local.containers() {
+        let Some(networks) = found.get_mut(name_in_rules(container)) else { continue };
+        networks.extend(container.attachments.iter().map(|attachment| attachment.network));
+    }
+
+    for lease in view.shared.leases().filter(|lease| lease.node != view.me) {
+        for name in names_of_lease(lease) {
+            let Some(networks) = found.get_mut(name) else { continue };
+            networks.insert(lease.network);
+        }
+    }
+    found
 }
 
 /// Returns the links that have an interface of vswitch, or get one when the container starts.
@@ -274,11 +289,14 @@ fn links_toward<'a>(
     peer: &Peer<'_>,
     may_be_routed: bool,
 ) -> Vec<(&'a Link, &'a Network)> {
+    let mut links: Vec<_> = usable(view, sender).filter(|(_, network)| !has_names(network)).collect();
     let mut leading = peer.networks.clone();
-    if may_be_routed {
+    if may_be_routed && !links.is_empty() {
         leading.extend(linked_networks(view, &sender.id, peer));
     }
-    usable(view, sender).filter(|(_, network)| !has_names(network) && leading.contains(&network.id)).collect()
+
+    links.retain(|(_, network)| leading.contains(&network.id));
+    links
 }
 
 /// Returns the wires and lab links from which a peer can be reached over others, without passing through `sender`.
