@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use vswitch_cli::client::{Call, Client};
+use vswitch_cli::client::Client;
 use vswitch_cli::failure::Failure;
 use vswitch_lab::{HOST, labels};
 use vswitch_proto::api::{ContainerSummary, ImpairmentTarget, Info};
@@ -27,7 +27,7 @@ pub struct AbsentNodes {
 
 impl AbsentNodes {
     pub async fn find(client: &Client) -> Result<AbsentNodes, Failure> {
-        let info: Info = client.fetch(Call::get(&["info"])).await?;
+        let info = directory::identity(client).await?;
         let mut containers = containers(client).await?;
         let mut kept = BTreeMap::new();
         // A user without a home directory has no labs.

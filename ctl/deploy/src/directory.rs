@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
 use nix::unistd::geteuid;
-use vswitch_cli::client::Client;
+use vswitch_cli::client::{Call, Client};
 use vswitch_cli::failure::{CONFLICT, FAILED, Failure, complain};
 use vswitch_cli::private_file;
 use vswitch_lab::{HostName, digest};
@@ -50,6 +50,11 @@ pub const LOCK_WAIT: Duration = Duration::from_secs(30);
 const LOCK_NOTICE: Duration = Duration::from_secs(1);
 /// Interval between attempts to acquire a lab lock.
 const LOCK_PAUSE: Duration = Duration::from_millis(50);
+
+/// Fetches the part of [`Info`] that this module needs: the daemon's name, boot ID and paths. The other fields may be empty.
+pub async fn identity(client: &Client) -> Result<Info, Failure> {
+    client.fetch(Call::get(&["info"]).query("brief", "true")).await
+}
 
 /// Returns the directory that stores the state of this user's labs. It is next to the daemon's data directory, because files
 /// inside the data directory cannot be bind-mounted. If another user owns the daemon, `$XDG_DATA_HOME/vswitch-labs` is used

@@ -9,7 +9,7 @@ use vswitch_cli::client::{ANSWER_TIMEOUT, Call, Client};
 use vswitch_cli::failure::{CONFLICT, Failure, NOT_FOUND, USAGE, complain};
 use vswitch_lab::plan::STARTING_SUFFIX;
 use vswitch_lab::{HOST, bridges, labels};
-use vswitch_proto::api::{ContainerSummary, Error, Info, Network, Port};
+use vswitch_proto::api::{ContainerSummary, Error, Network, Port};
 use vswitch_proto::command::{Destination, Direction};
 
 use crate::query::containers_named;
@@ -255,7 +255,7 @@ async fn resolve(
 
 /// Fails if a name belongs to a lab node on another host. With `may_be_network`, a network with that name takes precedence.
 async fn refuse_remote_node(client: &Client, name: &str, may_be_network: bool) -> Result<(), Failure> {
-    let info: Info = client.fetch(Call::get(&["info"])).await?;
+    let info = directory::identity(client).await?;
     // A user without a home directory has no labs.
     let Ok(labs) = directory::labs(&info) else { return Ok(()) };
     let Some((lab, host)) = remote_nodes::find(&labs, name) else { return Ok(()) };

@@ -177,6 +177,11 @@ def cluster_ports(first, second):
 def reports(host):
     for name in ["getVersion", "getInfo", "getLimits", "getStats", "getMetrics", "listNetworks", "listPorts", "verifyState"]:
         assert host(name)
+    info = host("getInfo")
+    brief = host("getInfo", brief=True)
+    for key in ["Name", "BootID", "DataDir", "Socket"]:
+        assert brief[key] == info[key] != "", key
+    assert brief["Ports"] == 0 < info["Ports"]
     for row in host("listContainers", all=True):
         host("inspectContainer", container=row["ID"])
         host("listInterfaces", container=row["ID"], check=True)

@@ -142,7 +142,8 @@ pub const GROUPS: &[(&str, &[Route])] = &[
     ]),
     ("Monitoring and diagnostics", &[
         ("getVersion", "GET /v1/version", Empty, json::<Version>(), "Show the daemon's version."),
-        ("getInfo", "GET /v1/info", Empty, json::<Info>(), "Show information about the daemon and its host."),
+        ("getInfo", "GET /v1/info?brief=boolean", Empty, json::<Info>(),
+            "Show information about the daemon and its host. With `brief`, only its name, versions, boot ID and paths are filled in."),
         ("getLimits", "GET /v1/info/limits", Empty, json::<LimitsInfo>(), "Show only the limits and their use, without reading the ports."),
         ("getStats", "GET /v1/stats", Empty, json::<Stats>(), "Show traffic and drop counters."),
         ("getMetrics", "GET /metrics", Empty, Media("text/plain"), "Show all metrics in the Prometheus text format."),

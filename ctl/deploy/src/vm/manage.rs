@@ -9,7 +9,7 @@ use vswitch_cli::client::{Call, Client};
 use vswitch_cli::failure::{FAILED, Failure, NOT_FOUND, warn};
 use vswitch_cli::interrupt::{catch_signals, interrupted, stopped};
 use vswitch_lab::labels;
-use vswitch_proto::api::{self, Info};
+use vswitch_proto::api;
 use vswitch_proto::id::Name;
 use vswitch_proto::qemu::is_supervisor;
 
@@ -17,7 +17,7 @@ use super::installed::next_qemu;
 use super::standalone::{check_unused, containers, parent_directory, user_of};
 use super::{await_qemu, find_qemu};
 use crate::container::Container;
-use crate::directory::{Directory, is_forwarded, labs, vms_name};
+use crate::directory::{Directory, identity, is_forwarded, labs, vms_name};
 use crate::disk::{self, Base, Disk, Header, Image, Settings, Store, children, legacy};
 
 /// The settings that the user has given. The others keep their stored or default values.
@@ -51,8 +51,7 @@ async fn own_disk(client: &Client, vm: &api::Container) -> Result<Option<Disk>, 
     let is_own =
         |path: &&String| Path::new(path).metadata().is_ok_and(|found| found.uid() == geteuid().as_raw());
     let Some(path) = vm.config.labels.get(labels::VM_DIRECTORY).filter(is_own) else { return Ok(None) };
-    let is_here =
-        is_supervisor(&vm.config.cmd) && !is_forwarded(client, &client.fetch(Call::get(&["info"])).await?);
+    let is_here = is_supervisor(&vm.config.cmd) && !is_forwarded(client, &identity(client).await?);
     Ok(is_here.then(|| Disk(path.into())))
 }
 
@@ -98,7 +97,7 @@ async fn lock(client: &Client, disk: &Disk) -> Result<(std::fs::File, Option<Dir
         .filter(|name| name.starts_with("vms-"))
         .and_then(|_| parents.next()?.parse::<Name>().ok());
     let lab = match lab {
-        Some(lab) => Some(Directory::lock(client, &client.fetch(Call::get(&["info"])).await?, &lab).await?),
+        Some(lab) => Some(Directory::lock(client, &identity(client).await?, &lab).await?),
         None => None,
     };
     Ok((disk::lock(&disk.0).await?, lab))
@@ -116,7 +115,7 @@ async fn take_over(client: &Client, vm: &api::Container, disk: &Disk) -> Result<
     let settings = Settings { hostname: vm.config.hostname.clone(), qemu: find_qemu()?, ..settings };
     let mut image = Image::open(&settings.qemu, &settings.vm.disk, &settings.options).await?;
     let overlay = legacy::overlay_for(disk, &settings.vm.disk)?.ok_or_else(missing)?;
-    let store = Store::for_image(&labs(&client.fetch(Call::get(&["info"])).await?)?, &mut image).await?;
+    let store = Store::for_image(&labs(&identity(client).await?)?, &mut image).await?;
     Ok(store.draft(disk, image, settings, Base::Overlay(&overlay)).await?.commit()?)
 }
 
@@ -155,7 +154,7 @@ pub struct DiskRow {
 
 /// Returns this user's disks for one vswitchd.
 async fn all_disks(client: &Client) -> Result<Vec<Disk>, Failure> {
-    let info: Info = client.fetch(Call::get(&["info"])).await?;
+    let info = identity(client).await?;
     let of_labs = children(labs(&info)?).map(|lab| lab.join(vms_name(client, &info)));
     let mut paths: Vec<_> = of_labs.chain([parent_directory(client, &info)?]).flat_map(children).collect();
     paths.sort();

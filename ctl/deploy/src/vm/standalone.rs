@@ -23,7 +23,7 @@ use super::{
 };
 use crate::background::{UNREACHABLE_MAX, detach};
 use crate::container::Container;
-use crate::directory::{failed, labs, vms_name};
+use crate::directory::{failed, identity, labs, vms_name};
 use crate::disk::{self, Base, Disk, DiskError, Header, Image, Settings, Store, legacy};
 
 /// Interval between checks whether a virtual machine that has exited was removed.
@@ -44,7 +44,7 @@ pub async fn run(
     mut request: Run,
     unique: &str,
 ) -> Result<Created, Failure> {
-    let info: Info = client.fetch(Call::get(&["info"])).await?;
+    let info = identity(client).await?;
     let parent = parent_directory(client, &info)?;
     let stop = catch_signals()?;
 
@@ -314,7 +314,7 @@ pub(super) fn parent_directory(client: &Client, info: &Info) -> Result<PathBuf, 
 /// Deletes this user's directory for the virtual machine that the caller has `removed`, and the directories of those that were run
 /// with `--rm` and have exited or whose creation was killed. A reboot leaves those behind.
 async fn remove_directories(client: &Client, removed: Option<&Path>) -> Result<(), Failure> {
-    let parent = parent_directory(client, &client.fetch(Call::get(&["info"])).await?)?;
+    let parent = parent_directory(client, &identity(client).await?)?;
     for disk in disk::children(&parent).map(Disk) {
         let is_removed = removed.is_some_and(|path| is_path_of(path, &disk));
         let is_unwanted =

@@ -49,13 +49,25 @@ pub async fn doctor(State(control): State<Control>, uri: Uri) -> JsonResult<Diag
     Ok(Answer(doctor::doctor(&control, all_paths).await?))
 }
 
+#[derive(Deserialize)]
+struct Detail {
+    #[serde(default)]
+    brief: bool,
+}
+
 pub async fn info(
     State(control): State<Control>,
     Extension(connection): Extension<Arc<Connection>>,
-) -> Answer<Info> {
+    uri: Uri,
+) -> JsonResult<Info> {
+    let Detail { brief } = query(&uri)?;
+    if brief {
+        return Ok(Answer(info::identity(&control.daemon)));
+    }
+
     let mut info = info::info(&control).await;
     connection.count(&mut info.limits);
-    Answer(info)
+    Ok(Answer(info))
 }
 
 pub async fn limits(

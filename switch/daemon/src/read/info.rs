@@ -19,11 +19,25 @@ use vswitch_gateway::host_policy::describe_routes;
 use vswitch_state::{ENDPOINTS_MAX, NETWORKS_MAX, Phase, Snapshot, View};
 use vswitch_sys::{features, lock, netns, process};
 
+/// Returns only the fields that identify the daemon. Unlike [`info`], it reads no ports.
+pub fn identity(daemon: &Daemon) -> Info {
+    let version = version(daemon);
+    Info {
+        name: version.node_name,
+        server_version: version.version,
+        api_version: version.api,
+        kernel_version: version.kernel,
+        boot_id: netns::boot_id().map(|id| format!("{id:032x}")).unwrap_or_default(),
+        data_dir: daemon.config.data_dir.display().to_string(),
+        socket: daemon.config.socket.display().to_string(),
+        ..Info::default()
+    }
+}
+
 /// Returns a summary of the daemon and its host. The caller fills in the number of API connections.
 pub async fn info(control: &Control) -> Info {
     let daemon = &control.daemon;
     let seen = control.snapshot();
-    let version = version(daemon);
     let cluster = daemon.cluster.status(true).await;
 
     // Reading the kernel's counters may block while a change is being applied.
@@ -39,11 +53,6 @@ pub async fn info(control: &Control) -> Info {
     let count = |is: fn(&Phase) -> bool| seen.local.containers().filter(|c| is(&c.phase)).count() as u32;
     let routes = blocking(describe_routes).await;
     let mut info = Info {
-        name: version.node_name,
-        server_version: version.version,
-        api_version: version.api,
-        kernel_version: version.kernel,
-        boot_id: netns::boot_id().map(|id| format!("{id:032x}")).unwrap_or_default(),
         ncpu: std::thread::available_parallelism().map_or(1, |n| n.get() as u32),
         uptime_s: daemon.started_at.elapsed().as_secs(),
         containers: count(|_| true),
@@ -61,11 +70,8 @@ pub async fn info(control: &Control) -> Info {
         limits: limits_info(control),
         kernel_features: kernel_features(daemon),
         mode: if features::is_in_user_namespace() { "user namespace" } else { "root" }.into(),
-        data_dir: daemon.config.data_dir.display().to_string(),
-        socket: daemon.config.socket.display().to_string(),
-        waiting_count: 0,
-        waiting: Vec::new(),
         warnings: warnings(daemon, faults),
+        ..identity(daemon)
     };
 
     (info.waiting_count, info.waiting) = waits::listed(daemon, &seen.local);
