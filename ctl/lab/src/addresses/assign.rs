@@ -44,7 +44,7 @@ pub(crate) fn assign(lab: &mut Lab, has_routes: bool, warnings: &mut Vec<Problem
 
     lab.addressing = addressing(lab, &interfaces, has_routes);
     for node in lab.nodes.values_mut() {
-        node.extras.has_lab_hosts = has_routes && takes_hosts_file(node);
+        node.extras.has_lab_hosts = has_routes && takes_hosts_file(node) && has_links(node, &lab.addressing);
     }
     Ok(())
 }
@@ -56,6 +56,15 @@ fn is_bridge(node: &Node) -> bool {
 fn takes_hosts_file(node: &Node) -> bool {
     let has_own_file = node.binds.iter().any(|bind| bind.target == "/etc/hosts");
     node.kind == Kind::Linux && !is_bridge(node) && node.network_mode != NetworkMode::Host && !has_own_file
+}
+
+/// Whether a node's network namespace has links. Other nodes could not reach the addresses in the hosts file.
+fn has_links(node: &Node, addressing: &Addressing) -> bool {
+    let is_owner = |member: &Member| match &node.network_mode {
+        NetworkMode::Container(owner) => member.node == *owner || member.container.as_str() == owner,
+        _ => false,
+    };
+    addressing.has_node(&node.name) || addressing.members.iter().any(is_owner)
 }
 
 /// Returns the segment of each link. Segments are numbered in the order of their first links.

@@ -58,6 +58,15 @@ fn segments_are_numbered_in_the_order_of_the_file() {
 }
 
 #[test]
+fn a_node_without_links_resolves_management_addresses() {
+    let nodes =
+        "a: , b: , monitor: , c: {network-mode: 'container:a'}, d: {network-mode: 'container:monitor'}";
+    let lab = lab(AUTO, nodes, &["a b"]);
+    let with_file = lab.nodes.values().filter(|node| node.extras.has_lab_hosts);
+    assert_eq!(with_file.map(|node| node.name.as_str()).collect::<Vec<_>>(), ["a", "b", "c"]);
+}
+
+#[test]
 fn only_an_address_that_a_command_adds_is_skipped() {
     for (command, is_skipped) in [
         ("ip address add 10.0.0.1/24 dev eth1", true),
