@@ -66,6 +66,7 @@ fn a_dumbbell_needs_no_commands(mut lab: Lab) {
     assert_path(&lab, "a", "b", "198.19.4.2", 2, 44.0);
     assert_says(&lab.ok(&["lab", "inspect", FILE]), &["LINK ADDRESSES", "198.19.3.2/24,198.19.4.1/24"]);
     assert_says(&lab.ok(&["lab", "run", "-t", FILE, "a", "getent", "hosts", "b"]), &["198.19.4.2"]);
+    assert_says(&lab.ok(&["trace", "a", "b"]), &["198.19.4.2 through eth1"]);
 
     // The management network is still there.
     let management = lab.address("clab-x-b", "clab");

@@ -640,6 +640,7 @@ impl Creator {
 
         let mut labels = labels_of(&self.lab, node, &self.file);
         labels.insert(labels::RUNTIMES.into(), self.names_of_runtimes());
+        labels.extend(self.hosts_label(node));
         if node.kind.is_own() && !self.names.is_empty() {
             labels.insert(labels::NAMES.into(), self.names.clone());
         }

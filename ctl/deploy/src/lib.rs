@@ -66,7 +66,7 @@ pub use engine_exec::engine_exec_advice;
 pub use file::LabFile;
 pub use impaired_run::{ImpairedRun, daemon_program, run_impaired};
 pub use impairment_files::{ImpairmentFiles, upload_impairment_file};
-pub use link_addresses::resolve_remote_destinations;
+pub use link_addresses::{address_in_hosts_file, resolve_remote_destinations};
 pub use names::{
     containers, name_in_rules, refuse_node_as_id, resolve_destinations, resolve_either_end, resolve_links,
     resolve_node,

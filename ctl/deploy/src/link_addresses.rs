@@ -5,6 +5,7 @@
 
 use std::fs::{self, File, Permissions};
 use std::io;
+use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -18,6 +19,7 @@ use vswitch_proto::command::Destination;
 use crate::directory::failed;
 use crate::discovery::NodeStatus;
 use crate::names::{label, name_in_rules};
+use crate::query::containers_named;
 
 /// Time for which a rewrite of the hosts file waits for its readers.
 const READERS_WAIT: Duration = Duration::from_millis(100);
@@ -91,6 +93,20 @@ pub async fn resolve_remote_destinations(
     Ok(to)
 }
 
+/// Returns the address that a node's name has in the lab's hosts file, if the container `sender` uses that file.
+pub async fn address_in_hosts_file(client: &Client, sender: &str, node: &str) -> Option<IpAddr> {
+    // The command's own request reports a daemon that does not answer.
+    let candidates = containers_named(client, sender).await.ok()?;
+    let sender = candidates.iter().find(|container| container.names == sender)?;
+    if !sender.labels.contains_key(labels::HOSTS_FILE) {
+        return None;
+    }
+
+    let nodes = fetch(client, label(sender, labels::LAB)).await.ok()?;
+    let found = nodes.iter().find(|found| found.node == node)?;
+    found.addresses.iter().map(|own| own.address.addr()).find(IpAddr::is_ipv4)
+}
+
 #[derive(Debug)]
 pub struct HostsFile {
     directory: PathBuf,
@@ -106,10 +122,15 @@ impl HostsFile {
         self.directory.join("hosts")
     }
 
-    /// Returns the flags of `run` that give a node the file. The label is for `lab run`, which another user may call.
+    /// Returns the label of a node that has the file. It is for `trace` and for `lab run`, which another user may call.
+    pub fn label(&self) -> (String, String) {
+        (labels::HOSTS_FILE.into(), self.path().display().to_string())
+    }
+
+    /// Returns the flags of `run` that give a node the file.
     pub fn flags(&self) -> [String; 2] {
-        let path = self.path().display().to_string();
-        [format!("--volume={path}:/etc/hosts:ro"), format!("--label={}={path}", labels::HOSTS_FILE)]
+        let (key, path) = self.label();
+        [format!("--volume={path}:/etc/hosts:ro"), format!("--label={key}={path}")]
     }
 
     /// Rewrites the file in place, because running nodes have mounted it.

@@ -17,6 +17,11 @@ impl Creator {
         if node.extras.has_lab_hosts { self.hosts_file().flags().into() } else { Vec::new() }
     }
 
+    /// Returns the label that names the lab's hosts file, if the node gets it.
+    pub(super) fn hosts_label(&self, node: &Node) -> Option<(String, String)> {
+        node.extras.has_lab_hosts.then(|| self.hosts_file().label())
+    }
+
     pub(super) async fn record_addresses(&self) -> Result<(), Failure> {
         let addressing = &self.lab.addressing;
         link_addresses::extend(&self.client, self.lab.name.as_str(), addressing.nodes()).await?;

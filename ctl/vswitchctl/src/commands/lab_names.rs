@@ -3,7 +3,8 @@
 use std::slice::from_mut;
 
 use crate::args::{
-    Command, ContainerCommand, FlowCommand, NetworkCommand, ObjectType, PortCommand, Verb, VmCommand,
+    Command, ContainerCommand, FlowCommand, NetworkCommand, ObjectType, PortCommand, TraceArgs, Verb,
+    VmCommand,
 };
 use crate::client::Client;
 use crate::failure::Failure;
@@ -13,14 +14,26 @@ pub async fn resolve(client: &Client, command: &mut Command) -> Result<(), Failu
         vswitch_deploy::refuse_node_as_id(client, name).await?;
     }
 
+    if let Command::Trace(args) = command {
+        return resolve_trace(client, args).await;
+    }
+
     let takes_networks = matches!(command, Command::Capture(_) | Command::Inspect(_));
-    let names: Vec<&mut String> = match command {
-        Command::Trace(args) => args.to.iter_mut().chain([&mut args.from]).collect(),
-        other => names(other).iter_mut().collect(),
-    };
-    for name in names {
+    for name in names(command) {
         vswitch_deploy::resolve_node(client, if takes_networks { "objects" } else { "containers" }, name)
             .await?;
+    }
+    Ok(())
+}
+
+/// Resolves the destination as the sender would, which in a lab with `routes: auto` gives the address of a link.
+async fn resolve_trace(client: &Client, args: &mut TraceArgs) -> Result<(), Failure> {
+    vswitch_deploy::resolve_node(client, "containers", &mut args.from).await?;
+    let Some(to) = &mut args.to else { return Ok(()) };
+
+    match vswitch_deploy::address_in_hosts_file(client, &args.from, to).await {
+        Some(address) => *to = address.to_string(),
+        None => vswitch_deploy::resolve_node(client, "containers", to).await?,
     }
     Ok(())
 }
