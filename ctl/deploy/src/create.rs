@@ -344,7 +344,7 @@ impl Creator {
         words.extend(management.mtu.map(|mtu| format!("--opt={option}={mtu}")));
         match (&management.bridge, runtime) {
             (Some(_), _) if management.driver.is_some() => {
-                warn("bridge of mgmt has no effect with its driver")
+                warn("bridge of mgmt has no effect with its driver");
             }
             (Some(bridge), Runtime::Docker) => {
                 words.push(format!("--opt=com.docker.network.bridge.name={bridge}"));

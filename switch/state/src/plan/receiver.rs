@@ -42,7 +42,7 @@ impl ReceiverChoice {
 
         let mut has_new_guest = false;
         for (endpoint, _) in changed_interfaces(old, new).into_iter().filter_map(|(_, after)| after) {
-            let encapsulation = new.network(&endpoint.network).and_then(|network| network.encapsulation());
+            let encapsulation = new.network(&endpoint.network).and_then(crate::Network::encapsulation);
             if !encapsulation.is_some_and(Encapsulation::may_use_kernel) {
                 continue;
             }
