@@ -70,7 +70,7 @@ pub const TWO_HOSTS: Comparison = Comparison {
     rounds: PUBLISHED_ROUNDS,
     ratios: &[
         (Switch::Vxlan, Switch::OvsVxlan, [1.0, 1.0, 0.7]),
-        (Switch::VxlanContainers, Switch::OvsVxlan, [0.0; 3]),
+        (Switch::VxlanTap, Switch::OvsVxlan, [1.0, 1.0, 0.7]),
         (Switch::VxlanRootless, Switch::OvsVxlan, [1.0, 1.0, 0.7]),
         (Switch::Encrypted, Switch::OvsVxlan, [0.0; 3]),
         (Switch::EncryptedRootless, Switch::OvsVxlan, [0.0; 3]),

@@ -28,9 +28,6 @@ pub const SOCKETS_IN_CONTAINER: &str = "/run/vswitch-vm";
 /// Label that holds the directory with the disk and the SSH keys of a virtual machine that vswitch runs.
 pub const DIRECTORY_LABEL: &str = "vm.directory";
 
-/// Label of the container that relays `vm ssh`. It holds the ID of the virtual machine that the relay connects to.
-pub const RELAY_LABEL: &str = "vm.relay";
-
 /// Name of the disk's own directory in that directory, and its path in QEMU's container.
 pub const DISK: &str = "disk";
 pub const DISK_IN_CONTAINER: &str = "/run/vswitch-guest/disk";

@@ -15,7 +15,6 @@
 //! | [`coverage`] | the features that a script uses |
 //! | [`world`] | the real machines, on which the steps run |
 //! | [`guest`] | the network card of a guest on a stream socket |
-//! | [`receiver`] | the handover of the VXLAN port between the kernel and the workers |
 //! | [`rig`] | a wire to an interface with AF_XDP |
 //! | [`vm`] | a real guest of `vm run` |
 //! | [`probes`] | servers and clients in the containers' namespaces |
@@ -45,7 +44,6 @@ pub mod guest;
 mod hosts;
 mod model;
 pub mod probes;
-mod receiver;
 mod rig;
 mod script;
 mod vm;
@@ -99,7 +97,6 @@ fn run(seed: u64) {
         _ => None,
     });
     world.vm = killed.and_then(|host| vm::Vm::boot(host, world.lab(host)));
-    receiver::hand_to_workers(&world);
     let start = Instant::now();
     for step in &script.steps {
         transcript.add(format!("{:6.1} s  {}", start.elapsed().as_secs_f32(), step.describe(&world.model)));
@@ -112,7 +109,6 @@ fn run(seed: u64) {
     if let Some(vm) = &world.vm {
         vm::Vm::remove(world.lab(vm.host));
     }
-    receiver::hand_to_kernel(&world);
     checks::nothing_is_left(&world);
 }
 

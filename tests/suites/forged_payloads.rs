@@ -45,7 +45,7 @@ impl Peer {
         Peer { netns: lab.netns(name), ip: port.ipv4.unwrap(), mac: port.mac, guest: None }
     }
 
-    pub fn guest(lab: &Lab, name: &str, network: &str) -> Peer {
+    fn guest(lab: &Lab, name: &str, network: &str) -> Peer {
         lab.ok(&["vm", "add", "--stream", "--name", name, "--net", network]);
         let (port, guest) = (lab.port(name), Host::new());
         let (ip, mac, mtu) = (port.ipv4.unwrap(), port.mac, port.mtu);

@@ -16,9 +16,9 @@ use vswitch_tests::wait::{DEADLINE, wait_until};
 use vswitch_tests::{Host, Lab};
 
 mod across_hosts;
+mod advice;
 pub mod batches;
 mod leaving;
-mod receiver;
 mod reconnection;
 mod with_users;
 

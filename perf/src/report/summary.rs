@@ -62,9 +62,9 @@ const REMOTE_GUESTS: Source = Saved(
         Ok(("Rootless VXLAN vs. Open vSwitch with VXLAN", "Mix, 1,000 flows")),
     ],
 );
-const REMOTE_GUESTS_BESIDE_CONTAINERS: Source = Saved(
+const REMOTE_GUESTS_TAP: Source = Saved(
     "uplink",
-    [Ok(("VXLAN beside containers vs. Open vSwitch with VXLAN", "Mix, 1,000 flows")), Err(NOT_MEASURED)],
+    [Ok(("VXLAN with `--ports tap` vs. Open vSwitch with VXLAN", "Mix, 1,000 flows")), Err(NOT_MEASURED)],
 );
 const WIRE: Source = Saved(
     "uplink",
@@ -152,9 +152,9 @@ const ROWS: [(&str, &str, Source); 32] = [
     ("64-byte frames among four guests, 1,000 flows", "Open vSwitch, DPDK", FOUR_GUESTS),
     ("Mixed frames between guests on two hosts, 1,000 flows", "Open vSwitch, AF_XDP", REMOTE_GUESTS),
     (
-        "Mixed frames between guests on two hosts, 1,000 flows, beside containers",
+        "Mixed frames between guests on two hosts, 1,000 flows, `--ports tap`",
         "Open vSwitch, AF_XDP",
-        REMOTE_GUESTS_BESIDE_CONTAINERS,
+        REMOTE_GUESTS_TAP,
     ),
     ("Mixed frames from a guest over a wire to an interface, 1,000 flows", "Open vSwitch, AF_XDP", WIRE),
 ];
@@ -173,7 +173,7 @@ const HEADLINES: [(&str, &str); 13] = [
     ("64-byte frames between guests, 1,000 flows", "Open vSwitch, DPDK"),
     ("64-byte frames among four guests, 1,000 flows", "Open vSwitch, DPDK"),
     ("Mixed frames between guests on two hosts, 1,000 flows", "Open vSwitch, AF_XDP"),
-    ("Mixed frames between guests on two hosts, 1,000 flows, beside containers", "Open vSwitch, AF_XDP"),
+    ("Mixed frames between guests on two hosts, 1,000 flows, `--ports tap`", "Open vSwitch, AF_XDP"),
 ];
 
 /// A title, the baseline's title, and the ratios with and without root.
@@ -281,8 +281,8 @@ mod tests {
 
     const UPLINK: &str = "\
 | Frame rate ratio | Mix, 1,000 flows |
-| VXLAN vs. Open vSwitch with VXLAN | 1.30 |
-| VXLAN beside containers vs. Open vSwitch with VXLAN | 0.49 |
+| VXLAN vs. Open vSwitch with VXLAN | 0.49 |
+| VXLAN with `--ports tap` vs. Open vSwitch with VXLAN | 1.30 |
 | Rootless VXLAN vs. Open vSwitch with VXLAN | 1.20 |
 ";
 
@@ -322,9 +322,9 @@ mod tests {
     }
 
     #[test]
-    fn the_readme_shows_root_guests_with_and_without_containers() {
+    fn the_readme_shows_root_guests_with_both_kinds_of_ports() {
         let [_, readme] = markdown(&[("lan", LAN), ("chain", &chain("1.10")), ("uplink", UPLINK)], "");
-        assert_eq!(root_ratios(&readme), ["0.90", "1.10", "0.60 (0.50-0.70)", "1.30", "0.49"]);
+        assert_eq!(root_ratios(&readme), ["0.90", "1.10", "0.60 (0.50-0.70)", "0.49", "1.30"]);
     }
 
     #[test]

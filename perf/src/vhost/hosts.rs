@@ -11,9 +11,9 @@ use super::switches::{GUESTS, Setup, Started, Switch, add_guest_sockets};
 use crate::lab::process::{self, SHORT};
 use crate::lab::{Lab, Netns, set_sysctl};
 use crate::peers::ovs::Ovs;
-use crate::peers::vswitch::{self, Daemon, NETWORK};
+use crate::peers::vswitch::{self, NETWORK};
 use crate::peers::wire::{address, disable_gso};
-use crate::peers::{Setting, hosts};
+use crate::peers::{Setting, TAP, hosts};
 
 /// Connects the interface `u0` of the first host with `u1` of the second. The hosts may be the same.
 fn lay_cable(ends: [&Netns; 2]) -> anyhow::Result<()> {
@@ -38,12 +38,14 @@ pub fn start_vswitch(switch: Switch, lab: &Lab, dir: &Path, setup: &Setup) -> an
     let is_rootless =
         matches!(switch, Switch::VxlanRootless | Switch::VxlanRootlessBefore | Switch::EncryptedRootless);
     let setting = Setting { is_rootless, ..setting.context("this switch needs --before")?.clone() };
+    let ports: &[&str] = if switch == Switch::VxlanTap { &TAP } else { &[] };
 
     let start = |n: usize| {
         let cpu = format!("--pin-cpus={}", setup.cpus[1]);
         let listen = format!("--listen={}", address(n));
         ends[n].ip(&[format!("address add {}/24 dev u{n}", address(n))])?;
-        let mut daemon = hosts::start(ends[n], n, dir, &setting, &["--workers=1", &cpu, &listen])?;
+        let mut daemon =
+            hosts::start(ends[n], n, dir, &setting, &[&["--workers=1", &cpu, &listen], ports].concat())?;
 
         // taskset and chrt fail if a thread exits while they run, and miss a thread that starts.
         daemon.process.suspend()?;
@@ -93,21 +95,9 @@ pub fn start_vswitch(switch: Switch, lab: &Lab, dir: &Path, setup: &Setup) -> an
         hosts::create_network(&daemons, &[&encrypted, "--opt=com.docker.network.driver.mtu=1500"])?;
     }
 
-    if switch == Switch::VxlanContainers {
-        add_containers(&daemons, &lab.namespaces[2..])?;
-    }
-
     let sockets = add_guest_sockets(&daemons.each_ref(), !is_wire)?;
     let version = vswitch::version(ends[0], &setting)?;
     Ok(Started { processes: daemons.map(|daemon| daemon.process).into(), database: None, version, sockets })
-}
-
-/// Adds an idle container to each daemon, with an address that no guest has.
-fn add_containers(daemons: &[Daemon], namespaces: &[Netns]) -> anyhow::Result<()> {
-    for (n, (daemon, netns)) in daemons.iter().zip(namespaces).enumerate() {
-        daemon.control().adopt(netns, &format!("idle{n}"), &[&format!("--ip=10.99.1.{}", n + 1)])?;
-    }
-    Ok(())
 }
 
 /// Gives one Open vSwitch the bridges of both hosts, because two polling threads cannot share a CPU.

@@ -50,8 +50,8 @@ pub enum Switch {
     OvsFourGuests,
     /// vswitch on two hosts with an overlay network
     Vxlan,
-    /// vxlan on hosts that also have a container in the network
-    VxlanContainers,
+    /// vxlan with `--ports tap`
+    VxlanTap,
     /// vxlan in rootless mode
     VxlanRootless,
     /// vxlan with the programs of --before
@@ -83,7 +83,7 @@ impl Switch {
             Switch::FourGuests => "vswitch, four guests",
             Switch::OvsFourGuests => "Open vSwitch, four guests",
             Switch::Vxlan => "VXLAN",
-            Switch::VxlanContainers => "VXLAN beside containers",
+            Switch::VxlanTap => "VXLAN with `--ports tap`",
             Switch::VxlanRootless => "Rootless VXLAN",
             Switch::VxlanBefore => "VXLAN of the other version",
             Switch::VxlanRootlessBefore => "Rootless VXLAN of the other version",
@@ -171,7 +171,7 @@ impl Rig {
     pub fn start(switch: Switch, setup: &Setup) -> anyhow::Result<Rig> {
         let dir = tempfile::Builder::new().prefix("vswitch-perf").tempdir()?;
         // Two hosts, and a container for each.
-        let lab = Lab::new(4, dir.path())?;
+        let lab = Lab::new(2, dir.path())?;
         let host = &lab.namespaces[0];
         let Started { processes, database, version, sockets } = match switch {
             Switch::Vswitch | Switch::FourGuests => start_vswitch(switch, host, dir.path(), setup),

@@ -100,9 +100,6 @@ pub struct DataPlaneInfo {
     pub vtep: String,
     /// Component that receives VXLAN packets from other hosts: `kernel` or `workers`. Empty if there are no tunnels.
     pub tunnels: String,
-    /// Reason why the component in `Tunnels` was selected.
-    #[serde(default)]
-    pub tunnels_reason: String,
     #[serde(rename = "VXLANPort")]
     pub vxlan_port: u16,
     /// Whether the daemon runs with `--require-encryption`.

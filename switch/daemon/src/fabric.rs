@@ -191,8 +191,6 @@ pub enum FabricError {
     ParentUnreadable,
     #[error("cannot turn off UDP segmentation offload on the VXLAN device: {0}")]
     UdpSegmentation(std::io::Error),
-    #[error("the VXLAN device cannot bind UDP port {port}: {error}")]
-    VxlanPort { port: u16, error: NetlinkError },
     #[error(transparent)]
     FastPath(#[from] FastPathError),
     #[error(transparent)]

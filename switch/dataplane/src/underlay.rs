@@ -22,7 +22,7 @@
 //! and received packets are dropped and counted ([`Underlay::overflows`]). A [`Batch`] has [`BATCH_MESSAGES`] slots.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroUsize;
 use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -103,8 +103,6 @@ pub struct Underlay {
     config: UnderlayConfig,
     senders: Box<[OwnedFd]>,
     receivers: Box<[Receiver]>,
-    /// See [`Underlay::reserve_port`].
-    reservations: Vec<OwnedFd>,
     has_gso: bool,
     has_gro: bool,
     /// Number of sends left until UDP GSO is tried again, indexed by a hash of the tunnel endpoint (see `pause_of`).
@@ -175,18 +173,8 @@ impl Underlay {
             config,
             senders,
             receivers: receivers.into(),
-            reservations: Vec::new(),
             pauses: [const { AtomicU32::new(0) }; PAUSES],
         })
-    }
-
-    /// Keeps other programs from binding the port on the host's other addresses, because the kernel's VXLAN device needs all of
-    /// them. Packets to those addresses are never read. An IP version is skipped if the host lacks it or its port is already taken.
-    pub fn reserve_port(&mut self) {
-        for any in [IpAddr::V4(Ipv4Addr::UNSPECIFIED), IpAddr::V6(Ipv6Addr::UNSPECIFIED)] {
-            let config = UnderlayConfig { vtep: any, ..self.config };
-            self.reservations.extend(open_reservation(&config).ok());
-        }
     }
 
     /// Returns the settings that the underlay was opened with.
@@ -480,16 +468,6 @@ fn open_receiver(config: &UnderlayConfig) -> Result<(Receiver, bool), UnderlayEr
     setsockopt(&fd, ReusePort, &true).map_err(failed)?;
     bind_to(&fd, config.vtep, config.port).map_err(|errno| bind_error(config, errno))?;
     Ok((Receiver(Arc::new(fd)), coalesces))
-}
-
-/// Opens a socket that only occupies the port. The receivers are bound to a specific address, so they take precedence.
-fn open_reservation(config: &UnderlayConfig) -> Result<OwnedFd, UnderlayError> {
-    let failed = |errno: Errno| socket_error(config, errno.into());
-    let fd = new_socket(config)?;
-    setsockopt(&fd, RcvBuf, &0).map_err(failed)?;
-    setsockopt(&fd, ReusePort, &true).map_err(failed)?;
-    bind_to(&fd, config.vtep, config.port).map_err(|errno| bind_error(config, errno))?;
-    Ok(fd)
 }
 
 fn prepare_sending(config: &UnderlayConfig, fd: &OwnedFd) -> Result<(), UnderlayError> {

@@ -62,7 +62,6 @@ mod external;
 mod link;
 mod outside;
 mod ports;
-mod receiver;
 mod tables;
 
 pub use announcements::{Announcement, Left, Moves};
@@ -70,7 +69,6 @@ pub use dummy_routes::DummyRoute;
 pub use external::{External, ends};
 pub use link::{link_settings, rates};
 pub use outside::{DockerBridges, Surroundings, outside};
-pub use receiver::ReceiverChoice;
 pub use tables::tables;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -107,7 +107,7 @@ fn arrive(datagrams: &[Vec<u8>]) {
             Fit::Breaks(index) => written += finish(&mut coalescer, index, &buffer),
             Fit::New => {}
         }
-        if segment.begins_group_for(MTU) {
+        if segment.begins_group() {
             if coalescer.open() == GROUPS_MAX {
                 written += finish(&mut coalescer, 0, &buffer);
             }

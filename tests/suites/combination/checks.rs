@@ -59,7 +59,6 @@ pub fn everything(world: &World) {
     traffic::right_pairs_reach_each_other(world, None);
     world.wiretap.assert_works(&world.model);
     eventually("nodes behind NAT use the relay", || state::relays(world));
-    eventually("the right component receives VXLAN", || state::receivers(world));
     traffic::send_forbidden_packets(world);
     traffic::broadcasts_arrive(world, &servers);
     traffic::outsider_is_reached(world);

@@ -144,10 +144,6 @@ impl Network {
         !matches!(self.kind, NetworkKind::Bridge | NetworkKind::LocalWire | NetworkKind::LocalLan)
     }
 
-    pub fn has_tunnels(&self) -> bool {
-        self.is_cluster_wide() && self.kind != NetworkKind::ClusterLan
-    }
-
     /// Returns the alias that makes containers of this kind replicas of each other.
     pub fn alias(&self, kind: ContainerKind) -> Option<String> {
         (self.kind == NetworkKind::Overlay && kind == ContainerKind::Plain)
@@ -253,7 +249,8 @@ impl Model {
 
     /// Whether a host is behind NAT, and therefore cannot send to the other hosts of a network.
     pub fn needs_encryption(&self, network: &Network, host: HostId) -> bool {
-        self.behind_nat.contains(&host) && network.has_tunnels() && !network.is_encrypted
+        let has_tunnels = network.is_cluster_wide() && network.kind != NetworkKind::ClusterLan;
+        self.behind_nat.contains(&host) && has_tunnels && !network.is_encrypted
     }
 
     /// Returns the overlay networks in which each host has containers, and therefore gets spare addresses.

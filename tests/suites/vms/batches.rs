@@ -111,10 +111,6 @@ fn batches_arrive_whole_and_in_order(ports: &str) {
     cluster.labs[0].ok(&words("network create -d overlay -o encrypted secret"));
     cluster.wait_until_equal();
     for (side, lab) in cluster.labs.iter().enumerate() {
-        // The container keeps the kernel's VXLAN device in use.
-        if ports == "veth" {
-            lab.run_idle(&format!("idle{side}"), &["--net=clear"]);
-        }
         lab.ok(&words(&format!("vm add --stream --name g{side} --net clear --net secret")));
     }
     cluster.wait_until_equal();

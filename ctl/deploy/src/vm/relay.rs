@@ -16,10 +16,12 @@ use tokio::time::{sleep, timeout};
 use vswitch_cli::client::{Call, Client};
 use vswitch_cli::failure::{FAILED, Failure};
 use vswitch_proto::api::{ContainerSummary, Created, Run, RunNetwork};
-use vswitch_proto::qemu::RELAY_LABEL;
 
 /// The port on which a relay listens, on its loopback interface.
 pub const PORT: u16 = 2222;
+
+/// Label that holds the ID of the virtual machine that a relay connects to.
+const LABEL: &str = "vm.relay";
 
 /// Time after which a relay without a control connection exits.
 const CONTROL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -33,7 +35,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// Starts a relay to the virtual machine with the ID `vm`, and returns the relay's ID.
 pub async fn start(client: &Client, vm: &str, network: &str, address: IpAddr) -> Result<String, Failure> {
     let mut request = Run {
-        labels: [(RELAY_LABEL.into(), vm.into())].into(),
+        labels: [(LABEL.into(), vm.into())].into(),
         networks: vec![RunNetwork { network: network.into(), ..RunNetwork::default() }],
         auto_remove: true,
         start: true,
@@ -53,7 +55,7 @@ pub async fn remove(client: &Client, relay: &str) {
 /// Removes the relays to the virtual machine with the ID `vm`, which would keep its network in use.
 pub async fn remove_all(client: &Client, vm: &str) -> Result<(), Failure> {
     let all: Vec<ContainerSummary> = client.fetch(Call::get(&["containers"]).query("all", "true")).await?;
-    for relay in all.iter().filter(|container| container.labels.get(RELAY_LABEL).is_some_and(|id| id == vm)) {
+    for relay in all.iter().filter(|container| container.labels.get(LABEL).is_some_and(|id| id == vm)) {
         remove(client, &relay.id).await;
     }
     Ok(())

@@ -106,11 +106,7 @@ fn data_plane(lines: &mut Lines, info: &Info) {
     lines.add_text(2, "VXLAN Address", &plane.vtep);
     lines.add(2, "VXLAN Port", plane.vxlan_port);
     let receiver = if plane.tunnels == "kernel" { "the kernel" } else { plane.tunnels.as_str() };
-    if receiver.is_empty() || plane.tunnels_reason.is_empty() {
-        lines.add_text(2, "VXLAN Received By", receiver);
-    } else {
-        lines.add(2, "VXLAN Received By", format_args!("{receiver} ({})", plane.tunnels_reason));
-    }
+    lines.add_text(2, "VXLAN Received By", receiver);
     lines.add_text(2, "Offloads", &plane.offloads.join(" "));
 
     match plane.storm_limit {

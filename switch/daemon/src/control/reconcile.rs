@@ -120,8 +120,6 @@ pub(super) async fn bring_host(
         settings != daemon.settings() || new.lans.parent_mtus != followed.snapshot.lans.parent_mtus;
     let known = if has_new_settings { &nothing } else { &*before };
     let mut plan = plan::diff(followed.snapshot.view(), new.view(), known, &settings);
-    let choice = followed.tunnels.choice().after(followed.snapshot.view(), new.view(), &before, &plan.tables);
-    followed.tunnels.follow_vxlan(choice, daemon).await;
     forward_last_frames(control, &new, &plan.actions).await;
 
     if has_new_settings {

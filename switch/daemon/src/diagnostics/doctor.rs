@@ -26,7 +26,7 @@ use crate::paths::underlay_probe::{Peers, ProbeRuns, Scope, Underlay};
 use crate::paths::{encryption, tunnels};
 use crate::read::faults::{self, Fault, FaultKind};
 use crate::read::locations::Locations;
-use crate::read::switch;
+use crate::read::{switch, vm};
 use crate::shared::{Daemon, error, random_bytes};
 use findings::{NodeProbes, exposure, from_probes, vxlan_severity};
 use vswitch_datapath::forward::DropReason;
@@ -261,6 +261,8 @@ pub async fn facts(
     let misrouted = cluster_ports::misrouted(seen.view(), &host.namespaces).await;
     faults.extend(misrouted.into_iter().map(|line| (Severity::Warning, line)));
     faults.extend(advice(daemon, host).map(|line| (Severity::Warning, line)));
+    let for_guests = daemon.blocking(|daemon| vm::ports_advice(daemon, daemon.snapshot().view())).await;
+    faults.extend(for_guests.map(|line| (Severity::Warning, line)));
 
     // Containers can cause many warnings. They come last, so that truncation does not hide other faults.
     let useless = underlay.useless_name_servers.iter().map(|(server, fault)| {

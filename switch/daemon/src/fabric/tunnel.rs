@@ -26,38 +26,27 @@ const DEVICE: &str = "vxlan";
 const MTU: u32 = 65_521;
 
 impl Fabric {
-    /// Creates the VXLAN device and its TAPs for `local`, the tunnel endpoint's address and UDP port, and returns the device's index.
-    /// Open sockets keep receiving until [`Fabric::start_tunnel`]. An existing device is reused, and keeps forwarding.
-    pub fn prepare_tunnel(
+    /// Creates the VXLAN device, so that the kernel receives frames from other hosts at `local`, the tunnel endpoint's address
+    /// and UDP port. A device left by a previous daemon is reused.
+    pub fn open_tunnel(
         &self,
         local: SocketAddr,
         dataplane: &Dataplane,
         workers: u32,
-    ) -> Result<u32, FabricError> {
-        self.close_taps(dataplane)?;
-
-        let name = device_name(local.port());
-        if netlink::link(&self.pairs.namespace, &name)?.is_none() {
+    ) -> Result<(), FabricError> {
+        let port = local.port();
+        let name = format!("{DEVICE}{port}");
+        let links = netlink::links(&self.pairs.namespace)?;
+        if !links.iter().any(|link| link.name == name) {
             self.remove_devices()?;
-            // Open sockets may hold the port. Otherwise bind it now, so that a conflict is found before the TAPs are created.
-            let is_up = !dataplane.has_underlay();
-            netlink::add_vxlan(&NetNs::current()?, &self.pairs.namespace, &name, local.port(), is_up)?;
+            netlink::add_vxlan(&NetNs::current()?, &self.pairs.namespace, &name, port)?;
         }
-        self.open_taps(&name, local.ip(), dataplane, workers)
-    }
-
-    /// Binds the prepared device with this index to its UDP port, so that the kernel receives the frames from other hosts.
-    pub fn start_tunnel(&self, port: u16, device: u32) -> Result<(), FabricError> {
-        netlink::set_up(&self.pairs.namespace, &device_name(port), true)
-            .map_err(|error| FabricError::VxlanPort { port, error })?;
-        *lock(&self.device) = Some(device);
-        Ok(())
-    }
-
-    /// Releases the device's UDP port, which is much faster than the [`Fabric::close_tunnel`] that must follow. Idempotent.
-    pub fn stop_tunnel(&self, port: u16) -> Result<(), FabricError> {
-        *lock(&self.device) = None;
-        Ok(netlink::set_up(&self.pairs.namespace, &device_name(port), false)?)
+        let opened = self.open_taps(&name, local.ip(), dataplane, workers);
+        if opened.is_err() {
+            // Report the original error, not a cleanup failure.
+            let _ = self.close_tunnel(dataplane);
+        }
+        opened
     }
 
     fn open_taps(
@@ -66,7 +55,7 @@ impl Fabric {
         local: IpAddr,
         dataplane: &Dataplane,
         workers: u32,
-    ) -> Result<u32, FabricError> {
+    ) -> Result<(), FabricError> {
         // A virtual link carries a UDP GSO frame whole, and a socket at its other end reports the frame as a batch of datagrams. A
         // container's payload could then pass for VXLAN packets of another network, so segment such frames before encapsulation.
         let disabled =
@@ -96,7 +85,8 @@ impl Fabric {
 
         let device = self.pairs.index_of(device)?;
         self.fast().attach_tunnel(device, local, &taps)?;
-        Ok(device)
+        *lock(&self.device) = Some(device);
+        Ok(())
     }
 
     /// Closes the tunnel endpoint and releases its UDP port. Idempotent.
@@ -109,7 +99,7 @@ impl Fabric {
     }
 
     /// Removes the TAPs through which workers receive frames from other hosts. Idempotent.
-    fn close_taps(&self, dataplane: &Dataplane) -> Result<(), FabricError> {
+    pub fn close_taps(&self, dataplane: &Dataplane) -> Result<(), FabricError> {
         let mut taps = PortId::FIRST_TUNNEL..;
         while let Some(tap) = dataplane.detach(PortId(taps.next().unwrap_or(u32::MAX)))? {
             tap.delete()?;
@@ -153,10 +143,6 @@ impl Fabric {
     pub fn tunnel_counts(&self) -> Counts {
         since(self.tunnels_before, self.fast().tunnel_counts().unwrap_or_default())
     }
-}
-
-fn device_name(port: u16) -> String {
-    format!("{DEVICE}{port}")
 }
 
 /// Returns the registered endpoints on other hosts that the fast path may exchange frames with. The eBPF programs send to

@@ -18,15 +18,14 @@ use super::encryption;
 use crate::config::Config;
 use crate::shared::{Daemon, UNDERLAY_MTU, blocking, interface_settings};
 use mtu::UnderlayMtu;
-use receiver::Receiver;
+use vswitch_dataplane::underlay::{Underlay, UnderlayConfig};
 use vswitch_netlink as netlink;
 use vswitch_state::Snapshot;
-use vswitch_state::plan::{ReceiverChoice, Settings};
+use vswitch_state::plan::Settings;
 use vswitch_sys::lock;
 use vswitch_sys::netns::NetNs;
 
 mod mtu;
-mod receiver;
 
 /// Minimum underlay MTU that leaves containers the 1280 bytes that IPv6 needs.
 const UNDERLAY_MTU_MIN: u32 = 1350;
@@ -49,9 +48,6 @@ pub struct Tunnels {
     /// The VXLAN address that this node announces to the cluster, if one of the host's interfaces has ever had it. If such an
     /// address disappears, the daemon assumes that the interface went down, not that the host is behind a NAT.
     seen_locally: Option<IpAddr>,
-    choice: ReceiverChoice,
-    /// The component that receives VXLAN packets, while the tunnel endpoint is open.
-    receiver: Option<Receiver>,
     mtu: UnderlayMtu,
     failure: Option<String>,
     ticks: u32,
@@ -87,8 +83,7 @@ impl Tunnels {
         candidates.into_iter().flatten().find(fits).unwrap_or(announced)
     }
 
-    /// Determines the tunnel endpoint's address and MTU, and opens or closes the port for encrypted packets. A failure is logged
-    /// and retried. Call [`Tunnels::follow_vxlan`] next.
+    /// Opens or closes the tunnel sockets to match the state. A failure is logged and retried.
     pub async fn follow(&mut self, now: &Snapshot, daemon: &Arc<Daemon>) {
         let me = match now.node.and_then(|node| now.shared.node(node)) {
             Some(node) if node.info.is_behind_nat => daemon.cluster.own_address().map(|own| own.listen.ip()),
@@ -118,58 +113,20 @@ impl Tunnels {
         let others = now.shared.nodes().filter(|node| Some(node.id) != now.node);
         let mut beyond = others.map(|node| node.info.vtep).filter(|vtep| !vtep.is_loopback());
         self.report_underlay(beyond.next(), daemon);
-    }
-
-    pub fn choice(&self) -> ReceiverChoice {
-        self.choice
-    }
-
-    /// Opens, closes or hands over the VXLAN port. A failure is logged and retried.
-    pub async fn follow_vxlan(&mut self, choice: ReceiverChoice, daemon: &Arc<Daemon>) {
-        let has_new_receiver = choice.wants_device() != self.choice.wants_device();
-        self.choice = choice;
-        if has_new_receiver
-            || self.is_vxlan_pending()
-            || self.required_encryption != daemon.requires_encryption()
-        {
+        if self.is_vxlan_pending() || self.required_encryption != daemon.requires_encryption() {
             self.reopen(daemon).await;
         }
-
-        let reason = match &self.receiver {
-            Some(Receiver::Kernel) => choice.reason(),
-            Some(Receiver::Workers(reason)) => reason,
-            None => "",
-        };
-        reason.clone_into(&mut lock(&daemon.receiver_reason));
     }
 
     async fn reopen(&mut self, daemon: &Arc<Daemon>) {
         self.required_encryption = daemon.requires_encryption();
         let wanted = self.wanted.filter(|_| !self.required_encryption);
-        let choice = self.choice;
-        let previous = self.receiver.take().filter(|_| self.open == self.wanted && self.has_begun);
 
-        let opened = daemon.blocking(move |daemon| match wanted {
-            Some(vtep) => receiver::open(vtep, choice, daemon).map(Some),
-            None => receiver::close(daemon).map(|()| None),
-        });
-        match opened.await {
-            Ok(receiver) => {
-                if let Some((vtep, receiver)) = wanted.zip(receiver.as_ref())
-                    && previous.as_ref() != Some(receiver)
-                {
-                    let port = daemon.config.vxlan_port;
-                    match receiver {
-                        Receiver::Kernel => {
-                            tracing::info!(%vtep, port, "the kernel receives VXLAN: {}", choice.reason());
-                        }
-                        Receiver::Workers(reason) => {
-                            tracing::info!(%vtep, port, "the workers receive VXLAN: {reason}");
-                        }
-                    }
+        match daemon.blocking(move |daemon| open(wanted, daemon)).await {
+            Ok(()) => {
+                if let Some(vtep) = wanted {
+                    tracing::info!(%vtep, port = daemon.config.vxlan_port, "opened the VXLAN tunnel endpoint");
                 }
-
-                self.receiver = receiver;
                 (self.open, self.failure, self.has_begun) = (self.wanted, None, true);
                 daemon.problems.clear(ProblemArea::Tunnels);
             }
@@ -291,6 +248,68 @@ pub fn nat_address(daemon: &Daemon) -> Option<IpAddr> {
     // The list is empty until the addresses of this host have been read.
     let is_foreign = !here.host.is_empty() && !here.host.iter().any(|prefix| prefix.contains(&advertised));
     is_foreign.then_some(advertised)
+}
+
+/// Opens the tunnel sockets. The old sockets are closed first, since they may use the same port.
+fn open(vtep: Option<IpAddr>, daemon: &Daemon) -> Result<(), String> {
+    let dataplane = &daemon.dataplane;
+    dataplane.set_underlay(None).map_err(|error| error.to_string())?;
+    daemon.problems.clear(ProblemArea::Offloads);
+
+    let kernel_receives = follow_in_kernel(vtep, daemon);
+    let Some(vtep) = vtep else { return Ok(()) };
+
+    let config = UnderlayConfig {
+        vtep,
+        port: daemon.config.vxlan_port,
+        sockets: UnderlayConfig::sockets_for(daemon.config.workers as usize),
+        receivers: if kernel_receives { 0 } else { daemon.config.workers.max(1) as usize },
+        gso: daemon.config.udp_gso,
+        gro: daemon.config.udp_gro,
+    };
+
+    let underlay = Underlay::open(config).map_err(|error| error.to_string())?;
+    report_offloads(&config, &underlay, daemon);
+    dataplane.set_underlay(Some(underlay)).map_err(|error| error.to_string())
+}
+
+/// Creates or removes the kernel's VXLAN device. Returns `true` if that device receives the frames from other hosts, and `false`
+/// if the workers do.
+fn follow_in_kernel(vtep: Option<IpAddr>, daemon: &Daemon) -> bool {
+    let (Ok(fabric), config) = (&daemon.fabrics.ebpf, &daemon.config) else { return false };
+    if let Err(error) = fabric.close_taps(&daemon.dataplane) {
+        tracing::warn!(%error, "cannot remove the TAPs that receive frames from other hosts");
+    }
+
+    let has_offloads = config.udp_gso && config.udp_gro && config.coalesce;
+    // The device would bind the port on all loopback addresses, which other daemons on the same host may be using.
+    let local = vtep.filter(|vtep| !vtep.is_loopback() && daemon.makes_veth() && has_offloads);
+    let Some(local) = local else {
+        if let Err(error) = fabric.close_tunnel(&daemon.dataplane) {
+            tracing::warn!(%error, "cannot remove the fast path's VXLAN device");
+        }
+        return false;
+    };
+
+    let opened = fabric.open_tunnel((local, config.vxlan_port).into(), &daemon.dataplane, config.workers);
+    if let Err(error) = &opened {
+        tracing::warn!("frames between hosts are not forwarded in the kernel: {error}");
+    }
+    opened.is_ok()
+}
+
+/// Logs and reports offloads that are enabled but not supported by the kernel.
+fn report_offloads(config: &UnderlayConfig, underlay: &Underlay, daemon: &Daemon) {
+    let mut missing = Vec::new();
+    if config.gso && !underlay.has_gso() {
+        missing.push("the kernel lacks UDP GSO (UDP_SEGMENT), so each packet is sent separately");
+    }
+    if config.gro && !underlay.has_gro() {
+        missing.push("the kernel lacks UDP GRO (UDP_GRO), so each packet is received separately");
+    }
+    missing.iter().for_each(|lack| tracing::warn!("{lack}"));
+    let message = format!("tunnels are slower than they could be: {}", missing.join("; "));
+    daemon.problems.set(ProblemArea::Offloads, (!missing.is_empty()).then_some((Severity::Warning, message)));
 }
 
 /// Returns the MTU of the interface that has this address, or `None` if no interface on this host has it.

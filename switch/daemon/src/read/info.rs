@@ -10,14 +10,14 @@ use vswitch_proto::command::Role;
 
 use super::faults::{self, Fault, FaultKind};
 use super::switch::{ports, stats};
-use super::{privileges, socket_reasons, version, waits};
+use super::{privileges, socket_reasons, version, vm, waits};
 use crate::config::{Config, Engine, Gateway, NO_OFFLOADS, Ports};
 use crate::control::Control;
 use crate::shared::{Daemon, blocking};
 use vswitch_dataplane::worker::EngineKind;
 use vswitch_gateway::host_policy::describe_routes;
 use vswitch_state::{ENDPOINTS_MAX, NETWORKS_MAX, Phase, Snapshot, View};
-use vswitch_sys::{features, lock, netns, process};
+use vswitch_sys::{features, netns, process};
 
 /// Returns only the fields that identify the daemon. Unlike [`info`], it reads no ports.
 pub fn identity(daemon: &Daemon) -> Info {
@@ -75,6 +75,7 @@ pub async fn info(control: &Control) -> Info {
     };
 
     (info.waiting_count, info.waiting) = waits::listed(daemon, &seen.local);
+    info.warnings.extend(daemon.blocking(|daemon| vm::ports_advice(daemon, daemon.snapshot().view())).await);
     info
 }
 
@@ -98,7 +99,6 @@ fn data_plane_info(daemon: &Daemon, seen: &Snapshot, stats: &Stats, routes: Vec<
         underlay_mtu: settings.underlay_mtu,
         vtep: me.map(|node| node.info.vtep.to_string()).unwrap_or_default(),
         tunnels: tunnels(daemon).into(),
-        tunnels_reason: lock(&daemon.receiver_reason).clone(),
         vxlan_port: config.vxlan_port,
         requires_encryption: daemon.requires_encryption(),
         offloads: offloads(config),

@@ -5,7 +5,10 @@ use std::os::unix::fs::FileTypeExt;
 use vswitch_proto::api::{self, EndpointSocket, SocketStatus};
 use vswitch_proto::command::{SocketProtocol, Sockets};
 use vswitch_proto::id::PortId;
+use vswitch_proto::wire::encapsulation::Encapsulation;
 
+use crate::config::Ports;
+use crate::fabric::PortPath;
 use crate::host::vm::socket_path;
 use crate::shared::Daemon;
 use vswitch_dataplane::vm::{State, Status};
@@ -98,6 +101,37 @@ pub fn mistakes(daemon: &Daemon, view: View<'_>) -> Vec<String> {
     };
 
     all.filter_map(describe).collect()
+}
+
+/// Suggests `--ports tap` if the kernel's VXLAN device slows down this host's guests, and nothing else here needs the fast path. This is
+/// no [fault](super::faults). Blocks briefly.
+pub fn ports_advice(daemon: &Daemon, view: View<'_>) -> Option<String> {
+    let fabric = daemon.fabrics.ebpf.as_ref().ok()?;
+    if daemon.config.ports == Ports::Tap || !fabric.has_tunnel() {
+        return None;
+    }
+
+    let mut guests = view.local.containers().flat_map(|container| endpoints(view, container));
+    let VmEndpoint { network, .. } = guests.find(|guest| {
+        guest.sockets.protocol == SocketProtocol::VhostUser
+            && guest.network.encapsulation() == Some(Encapsulation::Vxlan)
+    })?;
+
+    let tables = daemon.dataplane.tables();
+    let mut interfaces = view.local.endpoints().flat_map(|endpoint| &endpoint.interface);
+    let has_fast_port =
+        interfaces.any(|interface| fabric.path(interface.port, &tables) == Some(PortPath::Fast));
+    // A parent interface does not work without the fast path.
+    let has_lan = view.networks().any(|network| view.lan_port(network).is_some());
+    if has_fast_port || has_lan {
+        return None;
+    }
+
+    Some(format!(
+        "virtual machines in network {} could receive from other hosts about twice as fast, and no container here uses the fast path: \
+         start vswitchd with `--ports tap`, or set `ports = \"tap\"` in /etc/vswitch/vswitchd.toml and restart it",
+        network.name
+    ))
 }
 
 /// Returns a line for each socket file that the daemon should have created, but that does not exist. Blocks briefly.

@@ -96,8 +96,6 @@ pub struct Daemon {
     pub problems: Arc<Problems>,
     /// Advice on how to get a larger MTU in overlay networks.
     pub mtu_remedy: Mutex<String>,
-    /// The reason why the kernel or the workers receive VXLAN packets.
-    pub receiver_reason: Mutex<String>,
     pub disk: Disk,
     pub keys: Keys,
     pub peers: Peers,
@@ -190,7 +188,6 @@ impl Daemon {
             cluster,
             started_at: Instant::now(),
             mtu_remedy: Mutex::default(),
-            receiver_reason: Mutex::default(),
             keys: Keys::default(),
             peers: Peers::new(&lost_nodes),
             allocator: Allocator::new(&state, &stored_leases),

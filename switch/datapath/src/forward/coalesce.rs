@@ -21,8 +21,8 @@
 //!
 //! # Invariants
 //! 1. Checksums are verified first. The merged frame has a partial checksum, which the receiving kernel does not verify, so a
-//!    corrupt segment must not be merged. A segment whose own checksum is partial (see [`super::vxlan::unfinished`]) cannot
-//!    be verified, and is merged only with others of its kind.
+//!    corrupt segment must not be merged. A segment whose own checksum is partial (see [`super::vxlan::unfinished`]) is never
+//!    merged.
 //! 2. The segments of a flow leave in the order in which they arrived. A frame that cannot be parsed, but might belong to an open
 //!    group's flow, closes all groups ([`Inner::Opaque`]).
 //! 3. Segmenting the merged frame (see [`super::gso`]) reproduces the original segments.
@@ -154,17 +154,10 @@ impl TunneledSegment<'_> {
         self.headers.len()
     }
 
-    /// Returns whether the segment can start a group. It must be verified and mergeable, and have neither FIN nor PSH set.
+    /// Returns whether the segment can start a group. It must be mergeable and have neither FIN nor PSH set.
     #[inline]
     pub fn begins_group(&self) -> bool {
-        !self.is_partial && self.is_mergeable() && !self.ends_group()
-    }
-
-    /// Like [`TunneledSegment::begins_group`], but also accepts a partial checksum if the segment fits the receiver's MTU. A longer
-    /// one is an unsegmented TSO frame, whose length must not become the group's segment size.
-    #[inline]
-    pub fn begins_group_for(&self, mtu: usize) -> bool {
-        self.is_mergeable() && !self.ends_group() && !self.vnet(mtu).is_gso()
+        self.is_mergeable() && !self.ends_group()
     }
 
     /// Returns the virtio-net header for writing this segment on its own to a port with the given MTU.
@@ -173,22 +166,22 @@ impl TunneledSegment<'_> {
         if !self.is_partial {
             return VnetHdr { flags: F_DATA_VALID, ..VnetHdr::default() };
         }
-        vxlan::uncut_tcp(needs_checksum(self.transport_at), self.headers, self.payload_bytes, mtu)
+        let csum_start = self.transport_at as u16;
+        let vnet =
+            VnetHdr { flags: F_NEEDS_CSUM, csum_start, csum_offset: TCP_CHECKSUM_AT, ..VnetHdr::default() };
+        vxlan::uncut_tcp(vnet, self.headers, self.payload_bytes, mtu)
     }
 
     fn is_mergeable(&self) -> bool {
-        self.payload_bytes > 0 && !self.is_padded && self.flags() & (TCP_SYN | TCP_RST | TCP_URG) == 0
+        self.payload_bytes > 0
+            && !self.is_padded
+            && !self.is_partial
+            && self.flags() & (TCP_SYN | TCP_RST | TCP_URG) == 0
     }
 
     fn ends_group(&self) -> bool {
         self.flags() & (TCP_FIN | TCP_PSH) != 0
     }
-}
-
-/// Returns the virtio-net header of a TCP segment with a partial checksum.
-fn needs_checksum(transport_at: usize) -> VnetHdr {
-    let csum_start = transport_at as u16;
-    VnetHdr { flags: F_NEEDS_CSUM, csum_start, csum_offset: TCP_CHECKSUM_AT, ..VnetHdr::default() }
 }
 
 /// The location of a segment's payload in the batch's receive buffer.
@@ -210,8 +203,6 @@ pub struct Group {
     network_at: usize,
     transport_at: usize,
     is_ipv6: bool,
-    /// Whether the segments have partial checksums.
-    is_partial: bool,
     pieces: [PayloadRange; SEGMENTS_MAX],
     count: usize,
     payload_bytes: usize,
@@ -270,7 +261,7 @@ impl Coalescer {
         if group.push(segment, payload_at) { Fit::Completed(index) } else { Fit::Added }
     }
 
-    /// Starts a new group with a segment that [can start one](TunneledSegment::begins_group). The flow must have no open group,
+    /// Starts a new group with a segment for which [`TunneledSegment::begins_group`] is true. The flow must have no open group,
     /// and fewer than [`GROUPS_MAX`] groups must be open.
     #[inline]
     pub fn begin(
@@ -303,7 +294,6 @@ impl Group {
             network_at: 0,
             transport_at: 0,
             is_ipv6: false,
-            is_partial: false,
             pieces: [PayloadRange::default(); SEGMENTS_MAX],
             count: 0,
             payload_bytes: 0,
@@ -333,7 +323,6 @@ impl Group {
         self.network_at = segment.network_at;
         self.transport_at = segment.transport_at;
         self.is_ipv6 = segment.is_ipv6;
-        self.is_partial = segment.is_partial;
 
         self.count = 0;
         self.payload_bytes = 0;
@@ -391,7 +380,6 @@ impl Group {
 
     fn takes(&self, segment: &TunneledSegment<'_>) -> bool {
         segment.is_mergeable()
-            && segment.is_partial == self.is_partial
             && segment.payload_bytes <= self.pieces[0].bytes.into()
             && self.packet_bytes() + segment.payload_bytes <= PACKET_BYTES_MAX
             && self.next_sequence() == segment.sequence()
@@ -434,12 +422,10 @@ impl Group {
         own[..2] == other[..2] && own[6..10] == other[6..10] && (may_renumber || is_next)
     }
 
-    /// Finalizes the headers of the merged frame. A single segment keeps its headers, and a complete checksum is marked as verified.
+    /// Finalizes the headers of the merged frame. A single segment keeps its headers, and its checksum is marked as verified.
     pub fn finish(&mut self) {
         let vnet = if self.count > 1 {
             self.finish_many()
-        } else if self.is_partial {
-            needs_checksum(self.transport_at)
         } else {
             VnetHdr { flags: F_DATA_VALID, ..VnetHdr::default() }
         };

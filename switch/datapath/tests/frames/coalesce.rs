@@ -41,7 +41,7 @@ fn coalesce_from(frames: &[(Tunnel, Vec<u8>)]) -> Vec<Vec<u8>> {
                     written.push(end(&mut coalescer, index));
                 }
                 if matches!(fit, Fit::New | Fit::Breaks(_)) {
-                    if segment.begins_group_for(1450) {
+                    if segment.begins_group() {
                         if coalescer.open() == GROUPS_MAX {
                             written.push(end(&mut coalescer, 0));
                         }
@@ -266,32 +266,8 @@ fn corrupt_segment_is_not_merged() {
     }
 }
 
-/// Returns the segments as a virtual link delivers them, with partial checksums.
-fn partial_segments_of(whole: &Whole) -> Vec<Vec<u8>> {
-    let transport = whole.transport();
-    let mut frames = segments_of(whole);
-    for frame in &mut frames {
-        let partial = segments::pseudo(frame, transport, 6);
-        frame[transport + 16..][..2].copy_from_slice(&partial.to_be_bytes());
-    }
-    frames
-}
-
 #[test]
-fn segments_with_partial_checksums_are_merged_if_they_fit_the_mtu() {
-    for is_ipv6 in [false, true] {
-        let whole =
-            Whole { is_ipv6, flags: ACK, payload: vec![7; 3 * 1300], gso_size: 1300, ..Whole::tcp(0) };
-        assert_eq!(coalesce(&partial_segments_of(&whole)), [whole.raw()]);
-
-        // Each of these is a TSO frame of two segments.
-        let long = Whole { gso_size: 1950, ..whole };
-        assert_eq!(sizes(&coalesce(&partial_segments_of(&long))), [2, 2]);
-    }
-}
-
-#[test]
-fn segment_with_a_partial_checksum_is_not_merged_with_verified_ones() {
+fn segment_with_a_partial_checksum_is_not_merged() {
     for is_ipv6 in [false, true] {
         let whole =
             Whole { is_ipv6, flags: ACK, payload: vec![7; 3 * 1300], gso_size: 1300, ..Whole::tcp(0) };

@@ -624,17 +624,10 @@ impl Dataplane {
         encapsulation: Encapsulation,
         underlay: Option<Arc<Underlay>>,
     ) -> Result<(), SetUnderlayError> {
-        // Frames are lost until the last worker has its sockets, so all workers get the command at once.
-        let mut pending = Vec::new();
         for index in 0..self.workers.len() {
             let underlay = underlay.clone();
-            pending.push(self.submit(index, move |worker| worker.set_underlay(encapsulation, underlay)));
-        }
-
-        // Wait for all of them even after an error, because a worker takes only one command at a time.
-        let answers: Vec<_> = pending.into_iter().map(|sent| sent.and_then(PendingCommand::wait)).collect();
-        for answer in answers {
-            answer?.map_err(SetUnderlayError::Poll)?;
+            self.command(index, move |worker| worker.set_underlay(encapsulation, underlay))?
+                .map_err(SetUnderlayError::Poll)?;
         }
         Ok(())
     }
@@ -895,17 +888,8 @@ impl Dataplane {
         index: usize,
         command: impl FnOnce(&mut WorkerLoop) -> T + Send + 'static,
     ) -> Result<T, WorkerError> {
-        self.submit(index, command)?.wait()
-    }
-
-    /// Passes a function to a worker's thread without waiting for it.
-    fn submit<T: Send + 'static>(
-        &self,
-        index: usize,
-        command: impl FnOnce(&mut WorkerLoop) -> T + Send + 'static,
-    ) -> Result<PendingCommand<T>, WorkerError> {
         let (done, answer) = mpsc::sync_channel(1);
-        // The reply fails only if the wait has timed out.
+        // The reply fails only if this function has timed out.
         let command: Command = Box::new(move |worker| _ = done.try_send(command(worker)));
 
         let worker = &self.workers[index];
@@ -916,23 +900,9 @@ impl Dataplane {
         })?;
         worker.wake.write(1).map_err(|_| WorkerError::Ended(index))?;
 
-        Ok(PendingCommand { worker: index, answer, deadline: Instant::now() + COMMAND_TIMEOUT })
-    }
-}
-
-/// A command that has been passed to a worker.
-struct PendingCommand<T> {
-    worker: usize,
-    answer: mpsc::Receiver<T>,
-    deadline: Instant,
-}
-
-impl<T> PendingCommand<T> {
-    fn wait(self) -> Result<T, WorkerError> {
-        let timeout = self.deadline.saturating_duration_since(Instant::now());
-        self.answer.recv_timeout(timeout).map_err(|e| match e {
-            RecvTimeoutError::Timeout => WorkerError::Silent(self.worker),
-            RecvTimeoutError::Disconnected => WorkerError::Ended(self.worker),
+        answer.recv_timeout(COMMAND_TIMEOUT).map_err(|e| match e {
+            RecvTimeoutError::Timeout => WorkerError::Silent(index),
+            RecvTimeoutError::Disconnected => WorkerError::Ended(index),
         })
     }
 }

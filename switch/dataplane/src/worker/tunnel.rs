@@ -191,11 +191,13 @@ impl TunnelInput<'_> {
             Fit::New => {}
         }
 
+        if !segment.begins_group() {
+            return self.forward(tunnel, frame, &|mtu| segment.vnet(mtu));
+        }
+
         let decision = self.delivery.decide(frame, Ingress::Tunnel(tunnel));
         match decision.verdict {
-            Verdict::Port(to)
-                if decision.rewrite.is_none() && segment.begins_group_for(self.delivery.mtu_of(to)) =>
-            {
+            Verdict::Port(to) if decision.rewrite.is_none() => {
                 if self.coalescer.open() == GROUPS_MAX {
                     self.end(0);
                 }

@@ -7,7 +7,6 @@ use vswitch_proto::command::{
 use vswitch_proto::security::PortSecurity;
 
 mod overlay;
-mod receiver;
 
 use super::*;
 use crate::testing::{Lab, adopted, host, pool, to};

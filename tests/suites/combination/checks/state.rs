@@ -56,23 +56,6 @@ pub fn relays(world: &World) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks that a host with the fast path leaves VXLAN to its workers only for guests, and never while a container could use the kernel.
-pub fn receivers(world: &World) -> anyhow::Result<()> {
-    let model = &world.model;
-    for host in model.voters().copied().filter(|host| model.hosts.variants[*host].has_veth) {
-        let plane = world.get::<api::Info>(host, "info")?.data_plane;
-        let has_container = model.endpoints().any(|endpoint| {
-            endpoint.container.host == host
-                && endpoint.container.kind != ContainerKind::Guest
-                && endpoint.network.has_tunnels()
-                && !endpoint.network.is_encrypted
-        });
-        let is_for_guests = !has_container && plane.tunnels_reason.starts_with("only virtual machines");
-        ensure!(plane.tunnels != "workers" || is_for_guests, "host{host}: {}", plane.tunnels_reason);
-    }
-    Ok(())
-}
-
 /// Checks each host's networks, and the names of their running containers.
 pub fn networks(world: &World) -> anyhow::Result<()> {
     let model = &world.model;
