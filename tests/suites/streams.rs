@@ -273,6 +273,25 @@ fn a_daemon_without_descriptors_kills_nobody() {
 }
 
 #[test]
+fn a_daemon_without_descriptors_completes_a_stop() {
+    let lab = Lab::new();
+    let script = "trap 'echo ignored' TERM; echo ready; while :; do sleep 0.05; done";
+    let client = Process::spawn(&lab, &["vswitchctl", "run", "--name=c", "--", "sh", "-c", script]);
+    client.wait_for("ready\n");
+    let netns = lab.netns("c");
+    let pid = lab.daemon_pid();
+
+    let mut stopping = Process::spawn(&lab, &["vswitchctl", "stop", "-t", "2", "c"]);
+    client.wait_for("ignored\n");
+    lab.sh(&format!("prlimit --pid {pid} --nofile=8:"));
+    wait_until("the container is killed", || netns.exists(), |exists| !*exists);
+
+    lab.sh(&format!("prlimit --pid {pid} --nofile=1024:"));
+    assert_eq!(stopping.wait(), 0, "{}", stopping.output());
+    assert_eq!(lab.wait_until_exited("c"), 137);
+}
+
+#[test]
 fn the_container_of_a_foreground_client_that_is_killed_goes_on() {
     let lab = Lab::new();
     let script = "echo ready; while [ ! -e /tmp/go ]; do sleep 0.05; done; seq 1 300000; exec sleep 100000";

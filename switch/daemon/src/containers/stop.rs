@@ -26,6 +26,7 @@ use crate::shared::restarts::Kept;
 use crate::shared::{error, find_container};
 use vswitch_runtime::{Found, Shim, ShimError, files, reconnect, stop_settings};
 use vswitch_state::{Container, Phase, View};
+use vswitch_sys::liveness::Liveness;
 use vswitch_sys::task;
 
 /// Records a manual stop, so that the restart policy does not restart the container. Depending on the policy, this also holds
@@ -151,7 +152,7 @@ async fn stop_process(shim: &Shim, signal: i32, timeout: Duration) -> Result<(),
     Ok(())
 }
 
-/// Sends `SIGKILL`, and fails if the kernel refuses that, because waiting for the exit would then never end.
+/// Sends `SIGKILL`, and fails if it cannot be delivered, because waiting for the exit would then never end.
 async fn kill_process(shim: &Shim) -> Result<(), Error> {
     match shim.signal(nix::libc::SIGKILL).await {
         Err(ShimError::Refused { line }) => Err(error(
@@ -161,6 +162,9 @@ async fn kill_process(shim: &Shim) -> Result<(), Error> {
                 shim.init_pid()
             ),
         )),
+        Err(failure @ ShimError::Unreachable(_)) if shim.liveness() != Liveness::Dead => {
+            Err(error(ErrorKind::Failed, format!("{failure}; try again")))
+        }
         _ => Ok(()),
     }
 }

@@ -117,14 +117,14 @@ impl Shim {
     }
 
     /// Sends a signal to the container's init process. Before the container is started, a terminating signal kills it. If the
-    /// shim does not respond, SIGKILL is sent to the shim instead, which also kills the container.
+    /// shim cannot be reached or does not respond, SIGKILL is sent to the shim instead, which also kills the container.
     pub async fn signal(&self, signal: i32) -> Result<(), ShimError> {
         match self.perform(&Request::Signal(signal)).await {
-            Err(ShimError::Unanswered(pid))
+            Err(ShimError::Unanswered(_) | ShimError::Unreachable(_))
                 if signal == nix::libc::SIGKILL && self.liveness() == Liveness::Alive =>
             {
                 // Killing the shim kills init and thus the container. `wait` detects the exit.
-                kill(Pid::from_raw(pid), Signal::SIGKILL)
+                kill(Pid::from_raw(self.pid()), Signal::SIGKILL)
                     .map_err(|errno| ShimError::Unreachable(errno.into()))
             }
             // The shim may have an AppArmor label from which its container accepts no signals, or its socket may have been deleted.

@@ -83,6 +83,21 @@ async fn a_stopped_shim_is_alive_and_is_ended_by_force_only() {
 }
 
 #[tokio::test]
+async fn an_unreachable_shim_is_ended_by_force_only() {
+    let (lab, shim) = started(sh("sleep 1000")).await;
+    // Like a lack of file descriptors, a loop of links makes connecting fail without proving that the shim is gone.
+    let socket = lab.dir().join("shim.sock");
+    std::fs::remove_file(&socket).unwrap();
+    std::os::unix::fs::symlink("shim.sock", &socket).unwrap();
+    let error = shim.signal(libc::SIGTERM).await.unwrap_err();
+    assert!(matches!(error, ShimError::Unreachable(_)), "{error:?}");
+
+    shim.signal(libc::SIGKILL).await.unwrap();
+    std::fs::remove_file(&socket).unwrap();
+    assert_eq!(shim.wait().await.exit_code, 137);
+}
+
+#[tokio::test]
 async fn a_socket_that_is_gone_is_not_the_end_of_a_container() {
     let (lab, shim) = started(sh("sleep 1000")).await;
     let (away, back) = (lab.dir().join("shim.sock"), lab.dir().join("shim.sock.away"));
