@@ -355,6 +355,21 @@ impl Lab {
         self.host.path(format!("/proc/{pid}/root")).join(inside)
     }
 
+    /// Erases the journal's records after the first one that contains `text`, as if the daemon had crashed there.
+    pub fn cut_journal_after(&self, text: &str) {
+        let path = self.host.path(DATA_DIR).join("state.journal");
+        let mut journal = fs::read(&path).expect("the journal exists");
+        let found = journal
+            .windows(text.len())
+            .position(|bytes| bytes == text.as_bytes())
+            .expect("a record has the text");
+        // A record ends with its length and the complement of its length.
+        let is_end = |bytes: &[u8]| (0..4).all(|index| bytes[index] == !bytes[index + 4]);
+        let end = found + journal[found..].windows(8).position(is_end).expect("the record ends") + 8;
+        journal[end..].fill(0);
+        fs::write(path, journal).expect("the journal is writable");
+    }
+
     /// Waits until no container of this name exists.
     pub fn wait_until_gone(&self, container: &str) {
         wait_until(

@@ -4,7 +4,6 @@ use std::fs;
 
 use anyhow::ensure;
 use vswitch_tests::ctl::assert_says;
-use vswitch_tests::lab::DATA_DIR;
 use vswitch_tests::netns::{PATIENT_NEIGHBOR_S, set_neighbor_patience};
 use vswitch_tests::process::Process;
 use vswitch_tests::wait::{eventually, wait_until};
@@ -105,18 +104,6 @@ fn adopted_namespaces_survive_a_restart_of_the_daemon() {
     assert!(!in_netns(&lab, "ip -o link").contains("eth0"));
 }
 
-/// Erases the journal's records after the first one that contains `text`, as if the daemon had crashed there.
-fn cut_journal_after(lab: &Lab, text: &str) {
-    let path = lab.path(DATA_DIR).join("state.journal");
-    let mut journal = fs::read(&path).unwrap();
-    let found = journal.windows(text.len()).position(|bytes| bytes == text.as_bytes()).unwrap();
-    // A record ends with its length and the complement of its length.
-    let is_end = |bytes: &[u8]| (0..4).all(|index| bytes[index] == !bytes[index + 4]);
-    let end = found + journal[found..].windows(8).position(is_end).unwrap() + 8;
-    journal[end..].fill(0);
-    fs::write(path, journal).unwrap();
-}
-
 #[test]
 fn an_adoption_that_a_crash_interrupted_is_finished() {
     let mut lab = Lab::with(Host::new(), &["--node-name=this-host"]);
@@ -128,7 +115,7 @@ fn an_adoption_that_a_crash_interrupted_is_finished() {
     ] {
         lab.ok(&command.split(' ').collect::<Vec<_>>());
         lab.kill9();
-        cut_journal_after(&lab, name);
+        lab.cut_journal_after(name);
         lab.start();
         assert_eq!(lab.inspect(name).state.status, "running", "{name}");
     }

@@ -17,6 +17,28 @@ mod interfaces;
 mod starts;
 
 #[test]
+fn an_automatic_removal_that_a_crash_interrupted_is_finished() {
+    let mut lab = Lab::new();
+    lab.ok(&["run", "--name=exited", "true"]);
+    lab.run_idle("running", &["--rm"]);
+    lab.run_idle("temporary", &["--rm"]);
+
+    // The death of the shim puts a text into the record of the exit, by which that record can be found.
+    let init = lab.inspect("temporary").state.pid;
+    lab.sh(&format!("kill -KILL $(ps -o ppid= -p {init})"));
+    lab.wait_until_gone("temporary");
+    lab.kill9();
+    lab.cut_journal_after("shim process died");
+    lab.start();
+
+    let mut names = lab.names();
+    names.sort();
+    assert_eq!(names, ["exited", "running"]);
+    lab.run_idle("temporary", &[]);
+    lab.ok(&["verify"]);
+}
+
+#[test]
 fn an_address_from_before_a_restart_is_announced_with_its_new_mac() {
     let mut lab = Lab::new();
     lab.ok(&["network", "create", "--subnet=10.9.0.0/24", "net"]);

@@ -447,13 +447,19 @@ fn mark_for_removal(control: &Control, id: &ContainerId) {
     let _ = files::mark_for_removal(&control.daemon.container_dir(id));
 }
 
-/// Removes exited Podman and CNI containers from the state. Such records remain only if the daemon crashed between a container's
-/// exit and its removal.
+/// Removes exited Podman and CNI containers, and containers with `--rm` that have run and exited. They remain only if the daemon
+/// crashed between a container's exit and its removal.
 pub async fn remove_exited(control: &Control) {
     let state = control.state();
     let of_runtimes = state.containers().filter(|c| c.kind.runtime().is_some());
     for container in of_runtimes.filter(|c| !c.is_live()) {
         record(control, Command::RemoveContainer { container: container.id }).await;
+    }
+
+    for container in state.containers().filter(|c| c.lab().is_some_and(|spec| spec.auto_remove)) {
+        if container.started_at_ms.is_some() && matches!(container.phase, Phase::Exited { .. }) {
+            purge(control, &container.id).await;
+        }
     }
 }
 
