@@ -81,6 +81,23 @@ fn a_capture_follows_a_network_and_leaves_nothing_behind() {
 }
 
 #[test]
+fn a_capture_of_a_network_skips_an_interface_that_it_cannot_open() {
+    let lab = Lab::with_idle(&["a", "b"]);
+    // vswitchd no longer finds this interface, like that of a container that is starting or stopping.
+    lab.exec_ok(
+        "b",
+        &["sh", "-ec", "ip link set eth0 down; ip link set eth0 name other address 02:00:00:00:00:99"],
+    );
+    assert!(lab.fails(&["capture", "b", "--duration=1", "-w", FILE], 1).contains("b has no interface eth0"));
+
+    let running = capture(&lab, &["bridge"]);
+    lab.assert_reaches("a", &lab.endpoint("a", "bridge").gateway);
+    end(running);
+    let filter = "icmp && frame.interface_name == \"eth0 of a\"";
+    assert!(!dissect_file(&lab.path(FILE), filter, &["frame.number"]).is_empty());
+}
+
+#[test]
 fn a_capture_of_many_interfaces_begins() {
     let lab = Lab::new();
     // Use more interfaces than the queue to the client can hold before the client starts reading.

@@ -138,10 +138,15 @@ pub async fn begin(
     let scope = find(&control.snapshot(), reference)?;
     let mut interfaces = Interfaces::new(control.clone(), scope, recorder.clone());
     if let Err(refused) = interfaces.follow().await {
-        // Dropping the channel's receiver makes the reader tasks exit at once, which frees their permits for the next capture.
-        drop(blocks);
-        interfaces.end().await;
-        return Err(refused);
+        if refused.kind == ErrorKind::Busy || interfaces.open.is_empty() {
+            // Dropping the channel's receiver makes the reader tasks exit at once, which frees their permits for the next capture.
+            drop(blocks);
+            interfaces.end().await;
+            return Err(refused);
+        }
+
+        // A container may be starting or stopping. Its interface is tried again after each change.
+        tracing::warn!("a packet capture begins without one of its interfaces: {}", refused.message);
     }
 
     if interfaces.open.is_empty() {
