@@ -24,6 +24,16 @@ fn subnet(lab: &Lab, network: &str) -> String {
 }
 
 #[test]
+fn a_taken_subnet_is_named_when_another_one_is_chosen_automatically() {
+    let lab = Lab::new();
+    lab.ok(&["network", "create", "--subnet=10.99.0.0/24", "--ipv6", "--subnet=fd00:99::/64", "first"]);
+    for subnet in ["10.99.0.0/24", "fd00:99::/64"] {
+        let refusal = lab.fails(&["network", "create", "--ipv6", "--subnet", subnet, "second"], 4);
+        assert_says(&refusal, &[subnet, "of network first"]);
+    }
+}
+
+#[test]
 fn the_daemon_starts_beside_a_vpn_and_makes_networks() {
     for routes in [EVERYTHING, PRIVATE] {
         let mut lab = Lab::with(with_vpn(routes), &[]);

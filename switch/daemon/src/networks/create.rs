@@ -165,11 +165,11 @@ async fn create_local(
         let made = commit(control, id, Command::CreateNetwork(command.clone()), Some(undo)).await;
 
         // Docker may have created a network on the chosen subnet in the meantime. If so, choose again.
-        let is_chosen = command.pools.len() > asked.len();
+        let chosen = &command.pools[asked.len()..];
         if let (Ok(_), Some(external)) = (&made, &external) {
             create_in_driver(control, external, command.id).await?;
         }
-        if made.is_ok() || !is_chosen || !has_taken_one_of(control, &command.pools) {
+        if made.is_ok() || !has_taken_one_of(control, chosen) {
             return made.map(|_| Created { id: command.id.to_string(), warnings });
         }
         id = random_request_id();
