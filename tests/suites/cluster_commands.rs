@@ -359,6 +359,24 @@ fn roles_change_and_the_leadership_moves() {
 }
 
 #[test]
+fn an_eighth_voter_is_told_the_limit() {
+    let cluster = Cluster::unjoined(8);
+    let first = &cluster.labs[0];
+    first.ok(&["cluster", "init"]);
+    for index in 1..7 {
+        cluster.join(index);
+        wait_for_node(first, &format!("host{index}"), |node| node.role == Role::Voter);
+    }
+
+    let eighth = &cluster.labs[7];
+    carry_token(first, eighth, "voter");
+    let joined = eighth.ctl(&join("10.8.0.1"));
+    assert_eq!(joined.stdout, "This node has joined the cluster as node 8, a learner.\n", "{joined:?}");
+    assert_says(&joined.stderr, &["at most 7 voters"]);
+    assert_says(&first.fails(&["cluster", "promote", "host7"], 4), &["maximum of 7 voters"]);
+}
+
+#[test]
 fn nodes_are_removed_as_far_as_the_quorum_allows() {
     let mut cluster = Cluster::joined(3);
     let refused = cluster.labs[0].fails(&["node", "rm", "--keep-tokens", "host2"], 4);

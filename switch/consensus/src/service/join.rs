@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep};
 use vswitch_proto::api::{ClusterJoin, ClusterJoined};
 use vswitch_proto::command::{NodeInfo, NodeStart, Role};
 use vswitch_proto::id::{NodeId, RequestId};
+use vswitch_proto::peer::VOTERS_MAX;
 
 use super::address::{self, Mobility, OwnAddress};
 use super::cluster_thread::View;
@@ -27,6 +28,7 @@ use crate::side_file::{Codec, SideFile, list};
 use crate::token::Token;
 use crate::transport::wire::{Applicant, Denied, Joined, ManagementRequest, Request, Response};
 use crate::transport::{self, LinkError};
+use vswitch_state::shared::Shared;
 use vswitch_sys::task;
 
 pub(super) const JOINING: SideFile<JoinAttempt> = SideFile { entry: list::JOINING, codec: Codec::POSTCARD };
@@ -102,8 +104,16 @@ impl ClusterHandle {
             return Ok(ClusterJoined { cluster, node, role: Role::Learner, warnings });
         }
 
-        let role = self.state().node(node).map_or(token.role, |own| own.wanted);
-        Ok(ClusterJoined { cluster, node, role, warnings: self.warn_of_alternates().await })
+        let mut warnings = self.warn_of_alternates().await;
+        let state = self.state();
+        let mut role = state.node(node).map_or(token.role, |own| own.wanted);
+        if role == Role::Voter && !has_room_to_vote(&state, node) {
+            role = Role::Learner;
+            warnings.push(format!(
+                "a cluster has at most {VOTERS_MAX} voters, so this node remains a learner until a voter is removed or demoted"
+            ));
+        }
+        Ok(ClusterJoined { cluster, node, role, warnings })
     }
 
     /// Enters the cluster that has admitted this node, and leaves it again if its state does not arrive or is refused.
@@ -364,6 +374,12 @@ fn warn_of_nat(address: SocketAddr) -> String {
          translates its address, or it connects from another of its IPv4 addresses, you must also leave the cluster and join again",
         address.port()
     )
+}
+
+/// Returns whether a node votes, or will vote even if the learners that wait for their promotion come first.
+fn has_room_to_vote(state: &Shared, node: NodeId) -> bool {
+    let others = state.voters().chain(state.promotable()).filter(|other| other.id != node);
+    state.voters().any(|voter| voter.id == node) || others.count() < VOTERS_MAX
 }
 
 /// Waits until a leader commits changes and has added this node to the Raft group, and returns that leader. It adds one node at a

@@ -17,7 +17,7 @@ use vswitch_proto::api::{PROBLEM_CHARS_MAX, PROBLEMS_MAX, Problem};
 use vswitch_proto::command::{NodeInfo, Role, SharedChange};
 use vswitch_proto::id::{ClusterId, NodeId, RequestId};
 use vswitch_proto::key_exchange::KeyOffer;
-use vswitch_proto::peer::MESSAGE_BYTES_MAX;
+use vswitch_proto::peer::{MESSAGE_BYTES_MAX, VOTERS_MAX};
 use vswitch_proto::stored::{Leveled, Levels, OLDEST};
 
 use crate::identity::{self, AuthorityKey, Issued, PublicKey};
@@ -464,7 +464,7 @@ pub enum Denied {
     NotAVoter(NodeId),
     #[error("node {} is already a voter", .0.0)]
     AlreadyVoter(NodeId),
-    #[error("the cluster already has the maximum number of voters: demote one first")]
+    #[error("the cluster already has the maximum of {VOTERS_MAX} voters: demote one first")]
     TooManyVoters,
     #[error("node {} has not caught up with the cluster yet: try again in a moment", .0.0)]
     NotCaughtUp(NodeId),
