@@ -107,7 +107,8 @@ drop_reasons! {
     EgressInvalid = "egress_invalid": "Use TCP, UDP or ping. The gateway forwards only these protocols.",
     /// The packet would open a new flow, but the container or the host has reached its flow limit.
     EgressFlows = "egress_flows":
-        "Find the source of the flows with `vswitchctl flow ls`. If they are needed, raise the file descriptor limit of vswitchd.",
+        "Find the source of the flows with `vswitchctl flow ls`. The limits for each container, such as 1,024 pending connections, \
+         are fixed. Only below them does it help to raise the file descriptor limit of vswitchd.",
     /// The packet does not belong to a known flow and does not open a new one. For example, its connection was opened before
     /// vswitchd restarted.
     EgressUnknown = "egress_unknown": "Open a new connection.",

@@ -6,6 +6,8 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use anyhow::ensure;
+use vswitch_datapath::forward::DropReason;
+use vswitch_tests::ctl::assert_says;
 use vswitch_tests::netns::inside;
 use vswitch_tests::outside::{SERVER, SILENT};
 use vswitch_tests::wait::{eventually, wait_until};
@@ -59,6 +61,7 @@ fn abandoned_proxied_attempts_make_room() {
     let site = Site::with(&["--gateway=sockets"]);
     site.run("c", &["--net=net"]);
     assert_eq!(abandon_and_connect(&site), ["socket"; ATTEMPTS_MAX]);
+    assert_says(DropReason::EgressFlows.remedy(), &["1,024 pending connections, are fixed"]);
 }
 
 #[test]
