@@ -137,6 +137,8 @@ fn a_guest_keeps_its_address_until_it_takes_a_reserved_one() {
     guest.assert_reachable(&lan, RESERVED);
     assert_says(&lab.ok(&["vm", "options", "vm", "--memory=192m", "--qemu-version=10.0"]), &["/eth1.sock"]);
     wait_for_doctor(lab, &["DHCP"], false);
+    lab.wait_for_log(&format!("changed the address from {first} to {RESERVED}"));
+    assert!(!lab.log().contains("connect it again"), "{}", lab.log());
 }
 
 #[test]

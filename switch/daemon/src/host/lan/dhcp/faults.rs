@@ -48,7 +48,7 @@ impl Dhcp {
             let remedy = if belongs_to_engine(container) {
                 "restart it"
             } else {
-                "disconnect it and connect it again"
+                "vswitchd is changing the address, and logs any failure"
             };
             errors.push(format!(
                 "the DHCP server now assigns {} to {} instead of {address}: {remedy}",
