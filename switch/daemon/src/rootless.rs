@@ -363,7 +363,11 @@ pub fn map_ids(process: &str) -> anyhow::Result<()> {
     let programs = [("newuidmap", "/etc/subuid"), ("newgidmap", "/etc/subgid")];
     for (((program, file), ranges), own) in programs.into_iter().zip(maps).zip(own) {
         let output = Command::new(program).arg(process).args(map(own, &ranges)).output();
-        let output = output.with_context(|| format!("{program} is missing: install the package uidmap"))?;
+        if output.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
+            bail!("{program} is missing: install the package uidmap");
+        }
+
+        let output = output.with_context(|| format!("cannot run {program}"))?;
         let reason = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "{program}: {}", why_not_mapped(reason.trim(), file));
     }

@@ -1,7 +1,7 @@
 //! Accounts without subordinate IDs, whose containers only pretend to change users.
 
 use vswitch_tests::ctl::assert_says;
-use vswitch_tests::rootless::{remove_subordinate_ids, run_daemons_as_user};
+use vswitch_tests::rootless::{User, remove_subordinate_ids, run_daemons_as_user};
 use vswitch_tests::wait::wait_until;
 use vswitch_tests::{Host, Lab};
 
@@ -36,6 +36,13 @@ fn user_changes_are_pretended_without_subordinate_ids() {
     wait_until("tcpdump listens", log, |log| log.stderr.contains("listening on"));
     lab.assert_reaches("idle", "tcpdump");
     wait_until("tcpdump shows the ping", log, |log| log.stdout.contains("ICMP echo request"));
+}
+
+#[test]
+fn the_warning_about_a_missing_newuidmap_ends_with_its_remedy() {
+    let host = Host::new();
+    let daemon = User::new(&host).spawns(&["env", "PATH=/nonexistent", "/mnt/vswitchd"]);
+    daemon.wait_for("newuidmap is missing: install the package uidmap\n");
 }
 
 #[test]
