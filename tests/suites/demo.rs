@@ -10,14 +10,16 @@ fn the_demo_misses_no_mount_that_another_program_removes() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let said_after = |change: &str| {
         let script = format!(
-            "set -euo pipefail; data=/nowhere; mount -t tmpfs before /mnt; . tests/demo/telling; {change}; nothing_left"
+            "set -euo pipefail; data=/nowhere; mount -t tmpfs before /mnt; mkdir -p /mnt/a/b
+             mount -t tmpfs inner /mnt/a/b; . tests/demo/telling; {change}; nothing_left"
         );
         let demo =
             Command::new("packaging/lab").args(["bash", "-c", &script]).current_dir(root).output().unwrap();
         (demo.status.success(), String::from_utf8(demo.stderr).unwrap())
     };
-    assert_eq!(said_after("umount /mnt"), (true, String::new()));
-    let (is_clean, message) = said_after("umount /mnt; mount -t tmpfs own /opt");
+    assert_eq!(said_after("umount -l /mnt"), (true, String::new()));
+    assert_eq!(said_after("mv /mnt/a /mnt/renamed"), (true, String::new()));
+    let (is_clean, message) = said_after("umount -l /mnt; mount -t tmpfs own /opt");
     assert!(
         !is_clean && message.starts_with("demo: mounts were left behind: ") && message.contains("/opt"),
         "{message}"
