@@ -85,6 +85,7 @@ fn the_deb_is_complete() {
 
     let licenses = directory.check_installation("root/usr", "share/doc/vswitch");
     assert!(!licenses.contains("The musl C library"));
+    assert_eq!(directory.sh("dpkg-deb --field vswitch_*.deb Recommends"), "uidmap\n");
     assert_eq!(
         directory.sh("dpkg-deb --field vswitch_*.deb Version Homepage"),
         format!("Version: {}\nHomepage: https://example.org/v\n", VERSION.replace('-', "~"))
@@ -99,6 +100,8 @@ fn the_rpm_is_complete() {
                   mkdir root; cat vswitch-[0-9]*.rpm | rpm2archive - | tar -xz -C root");
 
     directory.check_installation("root/usr", "share/licenses/vswitch");
+    let needs = directory.sh("for kind in requires suggests; do rpm --dbpath $PWD/db -qp --$kind vswitch-[0-9]*.rpm; done");
+    assert!(needs.contains("(shadow-utils or shadow)") && !needs.contains("uidmap"), "{needs}");
     assert_eq!(
         directory.sh("rpm --dbpath $PWD/db -qp --queryformat '%{VERSION} %{URL}' vswitch-[0-9]*.rpm"),
         format!("{} https://example.org/%v", VERSION.replace('-', "~"))
