@@ -157,6 +157,24 @@ fn the_package_on_this_distribution_and_on_debian_13() {
 }
 
 #[test]
+fn a_step_that_is_not_essential_only_warns() {
+    let host = Host::with_root(Path::new("/"));
+    clear(&host);
+    make_packages(&host);
+    host.sh("mount -t tmpfs -o ro opt /opt
+             mkdir /var/lib/vswitch; mount -t tmpfs data /var/lib/vswitch; touch /var/lib/vswitch/file");
+
+    assert_says(&dpkg(&host, "--install /tmp/packages/new.deb"), &["warning: could not link the CNI plugin"]);
+    host.sh("useradd --gid vswitch member");
+
+    assert_says(
+        &dpkg(&host, "--purge vswitch"),
+        &["warning: could not remove /var/lib/vswitch", "warning: could not remove the group"],
+    );
+    host.sh("test ! -e /var/lib/vswitch/file; test ! -e /etc/vswitch; ! dpkg --status vswitch");
+}
+
+#[test]
 fn an_installation_by_make() {
     let host = Host::with_root(Path::new("/"));
     clear(&host);
