@@ -15,6 +15,7 @@ use vswitch_tests::wait::wait_until;
 use vswitch_tests::{Host, binary};
 
 mod contents;
+mod neighbors;
 
 const PACKAGING: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging");
 
@@ -65,6 +66,15 @@ fn make_packages(host: &Host) {
              sed -i 's/^Version: .*/Version: 0.0.1/' old/DEBIAN/control
              dpkg-deb --root-owner-group -Znone --build old old.deb
              rm -r old");
+}
+
+/// Copies `packaging` and the documents that it installs into a directory.
+fn copy_installer(destination: &Path) {
+    let mut copy = Command::new("cp");
+    copy.current_dir(root())
+        .args(["-r", "packaging", "docs", "CHANGELOG.md", "SECURITY.md"])
+        .arg(destination);
+    assert_eq!(Output::of(copy, b"").code, 0);
 }
 
 /// Runs dpkg(1) without other packages' triggers, such as the man page index, and returns its output.
@@ -179,11 +189,7 @@ fn an_installation_by_make() {
     let host = Host::with_root(Path::new("/"));
     clear(&host);
     connect(&host);
-    let mut copy = Command::new("cp");
-    copy.current_dir(root())
-        .args(["-r", "packaging", "docs", "CHANGELOG.md", "SECURITY.md"])
-        .arg(host.path("/tmp"));
-    assert_eq!(Output::of(copy, b"").code, 0);
+    copy_installer(&host.path("/tmp"));
     // Install twice, to simulate an upgrade.
     host.sh("/tmp/packaging/install /mnt; /tmp/packaging/install /mnt");
     assert!(host.path("/usr/local/share/doc/vswitch/manual/adr/README.md").exists());

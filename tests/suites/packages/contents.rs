@@ -100,7 +100,8 @@ fn the_rpm_is_complete() {
                   mkdir root; cat vswitch-[0-9]*.rpm | rpm2archive - | tar -xz -C root");
 
     directory.check_installation("root/usr", "share/licenses/vswitch");
-    let needs = directory.sh("for kind in requires suggests; do rpm --dbpath $PWD/db -qp --$kind vswitch-[0-9]*.rpm; done");
+    let needs = directory
+        .sh("for kind in requires suggests; do rpm --dbpath $PWD/db -qp --$kind vswitch-[0-9]*.rpm; done");
     assert!(needs.contains("(shadow-utils or shadow)") && !needs.contains("uidmap"), "{needs}");
     assert_eq!(
         directory.sh("rpm --dbpath $PWD/db -qp --queryformat '%{VERSION} %{URL}' vswitch-[0-9]*.rpm"),
