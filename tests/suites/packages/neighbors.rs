@@ -22,12 +22,6 @@ const COPY_PROGRAMS: &str = "mkdir /root/programs
     cp /usr/bin/vswitchd /usr/bin/vswitchctl /usr/libexec/*/vswitch-shim /usr/libexec/*/vswitch-netavark \
        /usr/lib/cni/vswitch-cni /root/programs";
 
-/// Script that makes the configuration a conffile of the older package, as it was in 1.0.0-rc.1.
-const ADD_CONFFILE: &str = "cd /tmp/packages; dpkg-deb --raw-extract old.deb old
-    cp old/usr/share/vswitch/vswitchd.toml old/etc/vswitch/; rm old/DEBIAN/preinst
-    echo /etc/vswitch/vswitchd.toml >old/DEBIAN/conffiles
-    dpkg-deb --root-owner-group -Znone --build old old.deb; rm -r old";
-
 #[test]
 fn the_service_outlives_either_installation() {
     let machine = Systemd::boot_new();
@@ -64,7 +58,7 @@ fn the_service_outlives_either_installation() {
     assert_says(&machine.sh("dpkg --purge vswitch"), &["are kept for /usr/local/bin/vswitchd"]);
     assert_eq!(check("/usr/local/bin/vswitchd"), daemon);
 
-    assert_says(&machine.sh(&format!("dpkg --install {PACKAGE}")), &[runs_local]);
+    assert_says(&machine.sh(&format!("dpkg --force-confold --install {PACKAGE}")), &[runs_local]);
     machine.sh("/root/packaging/uninstall");
     check("/usr/bin/vswitchd");
     assert_eq!(container(), first);
@@ -76,15 +70,18 @@ fn a_late_purge_spares_a_stopped_installation_with_any_prefix() {
     clear(&host);
     make_packages(&host);
     copy_installer(&host.path("/tmp"));
-    host.sh(ADD_CONFFILE);
     dpkg(&host, "--install /tmp/packages/old.deb");
     host.sh(EDIT_CONFIG);
-    dpkg(&host, "--install /tmp/packages/new.deb");
+    // A daemon may start at any time during an upgrade.
+    dpkg(&host, "--unpack /tmp/packages/new.deb");
+    host.sh("grep -x '# edited' /etc/vswitch/vswitchd.toml");
+    dpkg(&host, "--force-confold --configure vswitch");
     dpkg(&host, "--remove vswitch");
     host.sh("/tmp/packaging/install /mnt '' /opt/other; mkdir -p /var/lib/vswitch");
 
     assert_says(&dpkg(&host, "--purge vswitch"), &["are kept for /opt/other/bin/vswitchd"]);
     host.sh(CHECK_SHARED_FILES);
+    assert_eq!(host.sh("dpkg-divert --list '/etc/vswitch/*'"), "");
 }
 
 #[test]
