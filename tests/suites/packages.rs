@@ -15,6 +15,7 @@ use vswitch_tests::wait::wait_until;
 use vswitch_tests::{Host, binary};
 
 mod contents;
+mod neighbors;
 
 const PACKAGING: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging");
 
@@ -65,6 +66,15 @@ fn make_packages(host: &Host) {
              sed -i 's/^Version: .*/Version: 0.0.1/' old/DEBIAN/control
              dpkg-deb --root-owner-group -Znone --build old old.deb
              rm -r old");
+}
+
+/// Copies `packaging` and the documents that it installs into a directory.
+fn copy_installer(destination: &Path) {
+    let mut copy = Command::new("cp");
+    copy.current_dir(root())
+        .args(["-r", "packaging", "docs", "CHANGELOG.md", "SECURITY.md"])
+        .arg(destination);
+    assert_eq!(Output::of(copy, b"").code, 0);
 }
 
 /// Runs dpkg(1) without other packages' triggers, such as the man page index, and returns its output.
@@ -157,15 +167,29 @@ fn the_package_on_this_distribution_and_on_debian_13() {
 }
 
 #[test]
+fn a_step_that_is_not_essential_only_warns() {
+    let host = Host::with_root(Path::new("/"));
+    clear(&host);
+    make_packages(&host);
+    host.sh("mount -t tmpfs -o ro opt /opt
+             mkdir /var/lib/vswitch; mount -t tmpfs data /var/lib/vswitch; touch /var/lib/vswitch/file");
+
+    assert_says(&dpkg(&host, "--install /tmp/packages/new.deb"), &["warning: could not link the CNI plugin"]);
+    host.sh("useradd --gid vswitch member");
+
+    assert_says(
+        &dpkg(&host, "--purge vswitch"),
+        &["warning: could not remove /var/lib/vswitch", "warning: could not remove the group"],
+    );
+    host.sh("test ! -e /var/lib/vswitch/file; test ! -e /etc/vswitch; ! dpkg --status vswitch");
+}
+
+#[test]
 fn an_installation_by_make() {
     let host = Host::with_root(Path::new("/"));
     clear(&host);
     connect(&host);
-    let mut copy = Command::new("cp");
-    copy.current_dir(root())
-        .args(["-r", "packaging", "docs", "CHANGELOG.md", "SECURITY.md"])
-        .arg(host.path("/tmp"));
-    assert_eq!(Output::of(copy, b"").code, 0);
+    copy_installer(&host.path("/tmp"));
     // Install twice, to simulate an upgrade.
     host.sh("/tmp/packaging/install /mnt; /tmp/packaging/install /mnt");
     assert!(host.path("/usr/local/share/doc/vswitch/manual/adr/README.md").exists());
