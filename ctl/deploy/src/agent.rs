@@ -254,7 +254,9 @@ impl Agent {
         if !self.is_quick {
             discovery.inspect_builtin(&self.client).await?;
         }
-        if let Some(lab) = lab.filter(|_| !self.is_quick) {
+        if !self.is_quick
+            && let Some(lab) = lab
+        {
             discovery.has_addresses =
                 link_addresses::add_to(&self.client, lab.as_str(), &mut discovery.statuses).await?;
         }

@@ -14,7 +14,11 @@ pub async fn engine_exec_advice(
     command: &[String],
 ) -> Option<Failure> {
     let found: Container = client.fetch(Call::get(&["containers", container])).await.ok()?;
-    let engine = found.config.labels.get(labels::ENGINE).filter(|_| found.kind == "adopted")?;
+    if found.kind != "adopted" {
+        return None;
+    }
+
+    let engine = found.config.labels.get(labels::ENGINE)?;
     let name = found.name.trim_start_matches('/');
     let name = name.strip_suffix(STARTING_SUFFIX).unwrap_or(name);
 

@@ -61,8 +61,8 @@ impl Lab {
             }
 
             management.has_ipv6 = fixed.iter().any(IpAddr::is_ipv6);
-            management.ipv6 = IPV6.parse().ok().filter(|_| management.has_ipv6);
-            management.ipv4 = IPV4.parse().ok().filter(|_| fixed.iter().any(IpAddr::is_ipv4));
+            management.ipv6 = if management.has_ipv6 { IPV6.parse().ok() } else { None };
+            management.ipv4 = if fixed.iter().any(IpAddr::is_ipv4) { IPV4.parse().ok() } else { None };
         }
         Ok(())
     }

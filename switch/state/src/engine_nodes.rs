@@ -19,12 +19,18 @@ impl Container {
 
     /// Returns the command of the engine that runs this lab node.
     pub fn engine(&self) -> Option<&str> {
-        self.labels().get(LAB_ENGINE_LABEL).filter(|_| self.is_adopted_node()).map(String::as_str)
+        if !self.is_adopted_node() {
+            return None;
+        }
+        self.labels().get(LAB_ENGINE_LABEL).map(String::as_str)
     }
 
     /// Returns the engine's ID for this lab node.
     pub fn engine_id(&self) -> Option<ContainerId> {
-        self.labels().get(LAB_ENGINE_ID_LABEL).filter(|_| self.is_adopted_node())?.parse().ok()
+        if !self.is_adopted_node() {
+            return None;
+        }
+        self.labels().get(LAB_ENGINE_ID_LABEL)?.parse().ok()
     }
 }
 

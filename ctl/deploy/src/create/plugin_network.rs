@@ -218,7 +218,8 @@ impl Creator {
             }
         }
 
-        if let Some(named) = named.filter(|_| is_docker)
+        if is_docker
+            && let Some(named) = named
             && found.is_none_or(|found| found.id != named.id && named.scope != "global")
         {
             let reason = format!("vswitchd's network {name} was not created through {program}");

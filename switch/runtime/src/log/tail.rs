@@ -45,7 +45,10 @@ pub(super) fn find(dir: &Path, lines: usize) -> io::Result<Option<Tail>> {
 fn search(file: &File, lines: usize, count: &mut usize) -> io::Result<Option<u64>> {
     let mut backward = Backward { file, start: file.metadata()?.len(), buffer: Vec::new() };
     while let Some((offset, json)) = backward.previous_line()? {
-        let Some(entry) = Entry::decode(&json).filter(|_| json.ends_with(b"\n")) else { continue };
+        if !json.ends_with(b"\n") {
+            continue;
+        }
+        let Some(entry) = Entry::decode(&json) else { continue };
 
         // The last line counts even without a newline.
         if entry.ends_line() || *count == 0 {
