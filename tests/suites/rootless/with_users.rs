@@ -102,6 +102,21 @@ fn a_daemon_that_lost_its_socket_at_logout_is_named() {
 }
 
 #[test]
+fn a_user_is_served_if_proc_hides_processes() {
+    let host = Host::new();
+    let user = User::new(&host);
+    host.sh("mount -t proc -o hidepid=2 proc /proc");
+    assert_eq!(user.ok(&["impair", "run", "--delay=1ms", "echo", "hello"]), "hello\n");
+
+    let _daemon = user.starts_daemon("", &[]);
+    assert_eq!(user.ok(&["run", "--rm", "echo", "hello"]), "hello\n");
+
+    // A hidden process in a nested PID namespace might belong to a container.
+    let nested = format!("unshare --pid --fork {} /mnt/vswitchctl ps", user.prefix().join(" "));
+    assert_says(&host.run(&["sh", "-c", &nested]).stderr, &["cannot identify the process"]);
+}
+
+#[test]
 fn daemons_on_three_loopback_addresses_are_three_hosts() {
     let host = Host::new();
     super::three_daemons_are_three_hosts(&User::new(&host));

@@ -6,9 +6,13 @@
 //! as a volume.
 
 use std::fs;
+use std::io;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use nix::errno::Errno;
+use nix::sys::socket::{getsockopt, sockopt};
 use tokio::net::UnixStream;
 use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_proto::command::Bind;
@@ -17,6 +21,7 @@ use crate::control::Control;
 use crate::shared::error;
 use vswitch_runtime::path_in;
 use vswitch_state::{Container, Phase};
+use vswitch_sys::liveness::ProcessHandle;
 use vswitch_sys::peer::{self, PidNsId};
 
 /// Rejects a client that runs in one of this daemon's containers.
@@ -24,10 +29,15 @@ use vswitch_sys::peer::{self, PidNsId};
 /// # Errors
 /// Returns the error to send to the client. A client whose container cannot be determined is rejected too.
 pub fn refuse_container_client(control: &Control, client: &UnixStream) -> Result<(), Error> {
-    let namespaces = peer::inner_namespaces(client).map_err(|reason| {
-        let message = format!("cannot identify the process that opened this connection: {reason}");
-        error(ErrorKind::Failed, message)
-    })?;
+    let namespaces = match peer::inner_namespaces(client) {
+        Ok(namespaces) => namespaces,
+        // If /proc is mounted with `hidepid`, a rootless daemon cannot see the processes outside its user namespace.
+        Err(_) if shares_pid_namespace(client).unwrap_or(false) => return Ok(()),
+        Err(reason) => {
+            let message = format!("cannot identify the process that opened this connection: {reason}");
+            return Err(error(ErrorKind::Failed, message));
+        }
+    };
     if namespaces.is_empty() {
         return Ok(());
     }
@@ -59,6 +69,22 @@ pub fn refuse_container_client(control: &Control, client: &UnixStream) -> Result
          {socket}:{socket}"
     );
     Err(error(ErrorKind::Failed, message))
+}
+
+/// Returns whether a client is in the daemon's own PID namespace, without reading the client's directory in /proc.
+fn shares_pid_namespace(client: &UnixStream) -> io::Result<bool> {
+    let pid = getsockopt(client, sockopt::PeerCredentials)?.pid();
+    let pidfd = match getsockopt(client, sockopt::PeerPidfd) {
+        Ok(pidfd) => pidfd,
+        // Kernels before Linux 6.5 have no SO_PEERPIDFD.
+        Err(Errno::ENOPROTOOPT) => ProcessHandle::open_any(pid)?.ok_or(Errno::ESRCH)?.into_fd(),
+        Err(reason) => return Err(reason.into()),
+    };
+
+    // The line has one more PID for each nested namespace, and only -1 if the process is gone.
+    let expected = format!("NSpid:\t{pid}");
+    let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", pidfd.as_raw_fd()))?;
+    Ok(info.lines().any(|line| line == expected))
 }
 
 /// Returns whether one of the volumes is `file` or a directory that contains it. Inodes are compared, so the paths may differ.
