@@ -149,7 +149,9 @@ fn commands_show_the_state_of_the_cluster() {
     assert_eq!(value(&status, "Node:"), "2");
     assert_eq!(value(&status, "Confirmed:"), "yes, by a majority");
     assert_eq!(value(&status, "Voters:"), "1, 2, 3");
-    assert!(value(&status, "Certificate:").starts_with("valid for 89 days, until 2"), "{status}");
+    // In the second in which it was issued, the certificate still has all of its 90 days.
+    let certificate = || value(&lab.ok(&["cluster", "status"]), "Certificate:").to_owned();
+    wait_until("89 days are left", certificate, |shown| shown.starts_with("valid for 89 days, until 2"));
     let stale = lab.ok(&["cluster", "status", "--stale"]);
     assert_eq!(value(&stale, "Confirmed:"), "not requested");
     let json: ClusterStatus = serde_json::from_str(&lab.ok(&["cluster", "status", "--format=json"])).unwrap();

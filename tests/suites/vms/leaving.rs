@@ -82,8 +82,9 @@ fn a_guest_sends_nothing_unencrypted() {
     assert_secret(lab);
 
     join(voter, lab);
-    wait_until("the socket is back", || path.exists(), |exists| *exists);
-    let card = plug(lab, "vm", "blue");
+    // One of the crashes may have left the socket's file behind, so the file proves nothing.
+    let card = wait_until("the socket is back", || UnixStream::connect(&path), Result::is_ok).unwrap();
+    wait_for_status(lab, "vm", "blue", SocketStatus::Running);
     receiver.set_nonblocking(true).unwrap();
     let is_heard = || {
         send_datagram(lab, &card, "blue", voter.mac("receiver", "blue"), target, MARKER);
