@@ -106,3 +106,44 @@ fn docker_is_told_why_the_daemon_cannot_start() {
         machine.sh(&format!("sed -i '$d' {file}; systemctl restart vswitchd; {run}"));
     }
 }
+
+/// `make test-upgrade` selects its tests by this name.
+mod previous_version {
+    use std::env;
+    use std::path::Path;
+
+    use super::*;
+    use crate::previous_version::PROGRAMS;
+
+    /// Script that fetches the page of `web` again and again, and records the exit code of each request.
+    const CLIENTS: &str = "until [ -e /run/stop ]; do
+        curl --silent --output /dev/null http://127.0.0.1:8080/
+        echo $? >>/run/codes
+    done";
+
+    /// The exit code of curl if its connection is refused.
+    const REFUSED: &str = "7";
+
+    #[test]
+    #[ignore = "make test-upgrade builds the earlier programs and runs this test"]
+    fn the_package_is_upgraded_without_refusing_a_client() {
+        let machine = Systemd::boot_new();
+        let programs = env::var_os(PROGRAMS).expect("`make test-upgrade` names the programs");
+        machine.install_package_of(Path::new(&programs));
+        machine.sh("vswitchctl network create app
+                    vswitchctl run -d --net app --name web -p 127.0.0.1:8080:80 -- sh -c \
+                      'echo hello >/tmp/index.html; exec busybox httpd -f -p 80 -h /tmp'");
+        machine.wait_for("curl --silent --fail http://127.0.0.1:8080/");
+
+        machine.write("/root/clients", CLIENTS);
+        machine.sh("systemd-run --unit clients sh /root/clients");
+        machine.wait_for("test -s /run/codes");
+        reinstall_under_traffic(&machine);
+        machine.sh("touch /run/stop");
+        machine.wait_for("if systemctl is-active clients; then false; fi");
+
+        let codes = machine.sh("cat /run/codes");
+        assert!(codes.lines().all(|code| code != REFUSED), "{codes}");
+        assert_eq!(codes.lines().last(), Some("0"), "{codes}");
+    }
+}
