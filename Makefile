@@ -138,9 +138,10 @@ test-rootless: ## run the network tests with rootless daemons, as a user that th
 	@$(BUILD_TESTS)
 	@$(PASS) "rootless daemons" env VSWITCH_TEST_ROOTLESS=yes $(NEXTEST) -j $(JOBS) -P rootless-all && $(PASS)
 
-# Compose passes a service's `driver_opts` to Docker only since 2.27.1, which the test of replicas needs. The random projects
+# Compose passes a service's `driver_opts` to Docker only since 2.27.1, which two tests need. The random projects
 # link to replicas by the names that Compose 2 gives them.
-OLD_COMPOSE = test(/^docker::with_docker::/) - test(::replicas::a_service_outlives_an_update)
+OLD_COMPOSE = test(/^docker::with_docker::/) - test(::replicas::a_service_outlives_an_update) \
+  - test(::restrictions::a_network_option_in_the_wrong_place)
 COMPOSE_1 = ($(OLD_COMPOSE)) - test(::like_a_bridge::random_projects)
 
 docker-test: ## run only the tests that use Docker Engine: this distribution's version and that of Debian testing (needs root)

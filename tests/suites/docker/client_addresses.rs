@@ -11,7 +11,9 @@ fn external_clients_never_appear_inside_the_subnet() {
     let outside = Outside::new();
     let docker = Docker::beside(Lab::with(outside.machine(), &["--docker-plugin"]));
 
-    for driver in ["bridge", "vswitch"] {
+    // The oldest engine runs without firewall rules, so its bridges publish no ports.
+    let drivers: &[&str] = if docker.version() >= 26 { &["bridge", "vswitch"] } else { &["vswitch"] };
+    for &driver in drivers {
         docker.does(&["network", "create", "-d", driver, &format!("of-{driver}")]);
         docker.starts("mail", &[&[format!("--net=of-{driver}").as_str()], &TWO_PORTS[..]].concat());
         let server = MailServer::open(&docker.netns_of("mail"), &outside);

@@ -22,7 +22,8 @@ const NAME_OPTION: &str = "com.docker.network.endpoint.ifname";
 
 /// Returns a Compose file with one service in this network.
 fn project(network: &Value) -> String {
-    let web = json!({"image": "busybox", "command": "sleep 1000", "stop_signal": "SIGKILL"});
+    let web =
+        json!({"image": "busybox", "container_name": WEB, "command": "sleep 1000", "stop_signal": "SIGKILL"});
     json!({"services": {"web": web}, "networks": {"default": network}}).to_string()
 }
 
@@ -40,6 +41,12 @@ fn shared(options: &[(&str, &str)]) -> Value {
 fn refused(docker: &Docker, file: &str) -> String {
     docker.sh("mkdir -p /tmp/project");
     std::fs::write(docker.path("/tmp/project/docker-compose.yml"), file).unwrap();
+    if docker.docker(&["compose", "version"]).code != 0 {
+        let output = docker.run(&["sh", "-c", "cd /tmp/project; docker-compose up -d"]);
+        assert_ne!(output.code, 0, "{output:?}");
+        return output.stderr;
+    }
+
     docker.refuses(&["compose", "--project-directory=/tmp/project", "up", "-d"])
 }
 
@@ -110,7 +117,9 @@ fn a_network_that_becomes_internal_has_no_way_out() {
     };
 
     let bridge = json!({"ipam": {"config": [{"subnet": "10.5.0.0/24"}]}});
-    for mut network in [bridge, shared(&[])] {
+    // The oldest engine runs without firewall rules, so its bridges never have a way out.
+    let networks = if docker.version() >= 26 { vec![bridge, shared(&[])] } else { vec![shared(&[])] };
+    for mut network in networks {
         composes(&docker, &project(&network));
         wait_until("the container has a way out", ways_out, |found| *found == [true; 4]);
         compose(&docker, "down");
