@@ -314,18 +314,17 @@ bench-impairments: ## compare impaired links with their settings and with publis
 	$(BUILD_BENCH)
 	$(LAB) $(RELEASE)/vswitch-perf impairments $(BENCH_ARGS)
 
-# Each test runs alone and in its own process, because its name selects its version of Docker.
-SOAK = $(CARGO) test --locked --offline --release -p vswitch-tests --test quick --test suites -- --ignored
-soak: ## run the combination, Linux comparison, passing faults, partition, lab, traffic, power failure and cluster soak tests for SECONDS (600) each, all sizes and offloads, the long tests on stock kernels, and all cases of the property tests
-	@packaging/setup test $(if $(LAB),,docker newer)
-	$(CARGO) build --locked --release --workspace --bins
-	@listed=$$($(SOAK) --list soak_) || exit; failed=; \
-	for name in $$(echo "$$listed" | sed -n 's/: test$$//p'); do \
-	  SOAK_SECONDS=$(SECONDS) $(LAB) $(SOAK) --nocapture --exact $$name || { [ $$? != 130 ] || exit 130; failed="$$failed $$name"; }; \
-	done; [ -z "$$failed" ] || { echo "these tests failed:$$failed" >&2; exit 1; }
-	first=$$(date +%s)0; PEERS_SEEDS=$$first..$$((first + 10 * $(SECONDS))) \
+# As in BUILD_TESTS, the programs and the tests share one build. A failure is not retried, because a retry would use other seeds.
+SOAK_TESTS = --locked --release -p vswitch -p vswitch-tests --test quick --test suites
+soak: ## run the random tests with new seeds for SECONDS (600) each, and the tests that are too long for test-all (90 minutes)
+	@packaging/setup test nextest $(if $(LAB),,docker newer)
+	@$(HUGE_PAGES) $(CARGO) build $(SOAK_TESTS) --bins && rm -rf $(PASSES)
+	@$(PASS) "long tests" env TEST_ALL=yes SOAK_SECONDS=$(SECONDS) $(LAB) \
+	  $(CARGO) nextest run --offline $(SOAK_TESTS) -P soak -j $$((($(JOBS) + 1) / 2)) --run-ignored only $(FILTER)
+	@first=$$(date +%s)0; [ -n "$(FILTER)" ] || $(PASS) "simulated peers" env PEERS_SEEDS=$$first..$$((first + 10 * $(SECONDS))) \
 	  $(CARGO) test --locked --release -p vswitch-state --features testing --test peers random
-	TEST_ALL=yes LEASE_SEEDS=300 $(CARGO) test --locked --workspace --lib --test frames
+	@[ -n "$(FILTER)" ] || $(PASS) "property tests" env TEST_ALL=yes LEASE_SEEDS=300 $(CARGO) test --locked --workspace --lib --test frames
+	@$(PASS)
 
 # New inputs go to the target directory, to keep the committed corpus small.
 fuzz: ## fuzz each target for FUZZ_SECONDS (needs nightly Rust and cargo-fuzz)
