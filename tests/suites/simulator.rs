@@ -43,6 +43,14 @@ fn restored_nodes_are_harmless_or_reported() {
     }
 }
 
+/// Of the two other nodes, only the learner knows that the leader had restarted after its backup.
+#[test]
+fn a_learner_that_rejects_a_restored_leader_has_lost_nothing() {
+    let report =
+        run_with_restore(Setup::new(3_379_002_978)).unwrap_or_else(|violation| panic!("{violation}"));
+    assert!(report.counts.contains_key("old copies rejected"), "{report:?}");
+}
+
 /// Runs consecutive seeds for `SOAK_SECONDS`, or forever if that is not set. The first seed is `SIM_SEED`, or a random one.
 #[test]
 #[ignore = "minutes: make soak"]

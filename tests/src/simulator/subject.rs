@@ -1,7 +1,9 @@
 //! The state machine under test: the cluster's state machine, plus a running hash over all applied entries. The hash
 //! distinguishes nodes that applied different entries, even if their states are equal.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::iter;
 
 use vswitch_consensus::{StateMachine, Unreadable};
 use vswitch_proto::command::SharedEnvelope;
@@ -15,11 +17,14 @@ const SKIPPED: u64 = 200;
 thread_local! {
     /// Number of entries since the bug was injected, or `None` if it is disabled.
     static PLANTED: Cell<Option<u64>> = const { Cell::new(None) };
+    /// For each value that a running hash has had in this run, the value before it.
+    static PREVIOUS: RefCell<BTreeMap<u64, u64>> = const { RefCell::new(BTreeMap::new()) };
 }
 
-/// Enables or disables the bug in all state machines of this thread.
-pub fn plant(skips: bool) {
+/// Begins a run, and enables or disables the bug in all state machines of this thread.
+pub fn begin_run(skips: bool) {
     PLANTED.set(skips.then_some(0));
+    PREVIOUS.take();
 }
 
 fn is_left_out() -> bool {
@@ -32,6 +37,16 @@ fn is_left_out() -> bool {
 pub struct Subject {
     pub shared: Shared,
     pub chain: u64,
+}
+
+impl Subject {
+    /// Returns whether this machine has applied every entry that `other` has.
+    pub fn includes(&self, other: &Subject) -> bool {
+        PREVIOUS.with_borrow(|previous| {
+            let mut history = iter::successors(Some(self.chain), |chain| previous.get(chain).copied());
+            history.any(|chain| chain == other.chain)
+        })
+    }
 }
 
 /// FNV-1a hash.
@@ -50,7 +65,10 @@ impl StateMachine for Subject {
     }
 
     fn apply(&mut self, envelope: &SharedEnvelope) -> Result<SharedApplied, Rejected> {
-        self.chain = hash(self.chain, &postcard::to_vec(envelope).expect("plain data can be encoded"));
+        let before = self.chain;
+        self.chain = hash(before, &postcard::to_vec(envelope).expect("plain data can be encoded"));
+        PREVIOUS.with_borrow_mut(|previous| previous.insert(self.chain, before));
+
         if is_left_out() {
             return self.shared.clone().apply(envelope);
         }

@@ -131,7 +131,7 @@ impl World {
             healing: false,
             restored: None,
         };
-        subject::plant(setup.bug == Some(Bug::SkipsAnEntry));
+        subject::begin_run(setup.bug == Some(Bug::SkipsAnEntry));
         world.admin.size = world.rng.random_range(3..=7);
         world
     }
