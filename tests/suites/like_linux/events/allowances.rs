@@ -5,6 +5,7 @@ use super::scenario::{
     Step,
 };
 use super::traffic::Outcome;
+use crate::like_linux::site::Mode;
 
 /// A flow in a scenario.
 pub struct Case<'a> {
@@ -163,6 +164,8 @@ pub fn udp_clients_send_again(case: &Case<'_>, required: &mut [Outcome; 2]) {
         Route::Relayed => has_crashed || case.has_restarted(1 - node),
         // The datagrams then leave from the address of the new default route.
         Route::Published => has_crashed && case.has_host_change(node, HostChange::AdditionalUplink),
+        // Only datagrams to known clients may avoid the host's firewall. Others leave from the address of the host link.
+        Route::FromHost => has_crashed && case.scenario.mode != Mode::Rootless,
         _ => !flow.has_published_port() && case.has_restarted(node),
     };
     if is_forgotten {
