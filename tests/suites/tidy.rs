@@ -138,6 +138,14 @@ fn unsafe_code(source: &Source) -> Vec<String> {
     found.map(|token| source.complain(token, format_args!("`unsafe` outside of {SYSTEM_CALLS}"))).collect()
 }
 
+/// musl counts `O_PATH` among the access modes, which `OpenOptions::custom_flags` clears. No test runs the static programs.
+fn raw_o_path(source: &Source) -> Vec<String> {
+    let is_typed = |at: usize| at >= 3 && matches_at(&source.all, at - 3, "OFlag : :");
+    let found = source.all.iter().enumerate().filter(|(at, token)| token.text == "O_PATH" && !is_typed(*at));
+    let advice = "with musl, OpenOptions drops O_PATH; pass OFlag::O_PATH to nix::fcntl::open";
+    found.map(|(_, token)| source.complain(token, format_args!("{advice}"))).collect()
+}
+
 fn sizes(source: &Source) -> Vec<String> {
     let lines = source.lines_before_tests;
     let complaint = || {
@@ -269,7 +277,7 @@ fn sources_follow_each_rule() {
         assert!(sources.iter().any(|source| source.path == path), "{path} was not read");
     }
     assert!(sources.iter().map(|source| paths(source).len()).sum::<usize>() > 1000);
-    let rules = [purity, circles, worker_layers, unsafe_code, sizes, vague_names];
+    let rules = [purity, circles, worker_layers, unsafe_code, raw_o_path, sizes, vague_names];
     let complaints: Vec<String> = rules.iter().flat_map(|rule| sources.iter().flat_map(rule)).collect();
     assert!(complaints.is_empty(), "\n{}\n", complaints.join("\n"));
 }

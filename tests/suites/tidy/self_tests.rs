@@ -56,6 +56,13 @@ fn unsafe_elsewhere_is_seen() {
 }
 
 #[test]
+fn a_raw_o_path_is_seen() {
+    let path = "switch/dataplane/src/vm.rs";
+    assert_eq!(complaints(raw_o_path, path, "fn f() { options.custom_flags(libc::O_PATH); }"), 1);
+    assert_eq!(complaints(raw_o_path, path, "fn f() { open(path, OFlag::O_PATH, mode); }"), 0);
+}
+
+#[test]
 fn big_files_are_seen() {
     let path = "ctl/src/main.rs";
     let file = "// line\n".repeat(FILE_LINES_MAX);

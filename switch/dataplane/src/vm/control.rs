@@ -1,10 +1,10 @@
 //! The control thread of a device. It makes one connection at a time, serves it until it ends, and records the reason.
 
 use std::convert::Infallible;
-use std::fs::OpenOptions;
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
-use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::sync::Arc;
@@ -12,11 +12,13 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
+use nix::fcntl::{OFlag, open};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{
     AddressFamily, Backlog, SockFlag, SockType, UnixAddr, connect, getsockopt, listen, setsockopt, socket,
     sockopt,
 };
+use nix::sys::stat::Mode;
 use vswitch_sys::liveness::ProcessHandle;
 use vswitch_sys::lock;
 
@@ -244,9 +246,10 @@ fn pid_of(stream: &UnixStream) -> i32 {
 /// The file is checked before the connection is made. Otherwise, a user who can replace it could make the daemon connect to any
 /// socket on the host.
 fn dial(path: &Path, owner: Option<u32>) -> Result<Option<UnixStream>, CloseReason> {
-    let file = match OpenOptions::new().read(true).custom_flags(libc::O_PATH | libc::O_NOFOLLOW).open(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        opened => opened.map_err(CloseReason::Connect)?,
+    let file = match open(path, OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC, Mode::empty()) {
+        Ok(file) => File::from(file),
+        Err(Errno::ENOENT) => return Ok(None),
+        Err(errno) => return Err(CloseReason::Connect(errno.into())),
     };
 
     let metadata = file.metadata()?;
