@@ -179,7 +179,8 @@ impl World {
             let Some(leader) = leader.filter(|_| *node != victim) else { continue };
             let latest = self.running(leader)?.machine();
             // A learner that rejects a restored leader reports that and falls behind, even if nothing is lost.
-            let is_only_behind = host.starts.has_rejected && latest.includes(group.machine());
+            let is_only_behind =
+                leader == victim && host.starts.has_rejected && latest.includes(group.machine());
             if group.machine().chain != latest.chain && !is_only_behind {
                 let is_named = self.running(leader)?.status().witnesses.contains(node);
                 differing.push((*node, is_named || status.is_witness || host.starts.has_rejected));
