@@ -320,7 +320,8 @@ soak: ## run the random tests with new seeds for SECONDS (600) each, and the tes
 	@packaging/setup test nextest $(if $(LAB),,docker newer)
 	@$(HUGE_PAGES) $(CARGO) build $(SOAK_TESTS) --bins && rm -rf $(PASSES)
 	@$(PASS) "long tests" env TEST_ALL=yes SOAK_SECONDS=$(SECONDS) $(LAB) \
-	  $(CARGO) nextest run --offline $(SOAK_TESTS) -P soak -j $$((($(JOBS) + 1) / 2)) --run-ignored only $(FILTER)
+	  $(CARGO) nextest run --offline $(SOAK_TESTS) -P soak -j $$((($(JOBS) + 1) / 2)) --run-ignored only \
+	  $(if $(FILTER),--no-tests=pass $(FILTER))
 	@first=$$(date +%s)0; [ -n "$(FILTER)" ] || $(PASS) "simulated peers" env PEERS_SEEDS=$$first..$$((first + 10 * $(SECONDS))) \
 	  $(CARGO) test --locked --release -p vswitch-state --features testing --test peers random
 	@[ -n "$(FILTER)" ] || $(PASS) "property tests" env TEST_ALL=yes LEASE_SEEDS=300 $(CARGO) test --locked --workspace --lib --test frames
