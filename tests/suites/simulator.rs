@@ -43,7 +43,8 @@ fn restored_nodes_are_harmless_or_reported() {
     }
 }
 
-/// Of the two other nodes, only the learner knows that the leader had restarted after its backup.
+/// With this seed, the leader is backed up, restarts while the other voter is down, and is then restored. Only the learner saw that
+/// restart, so only the learner rejects the restored leader.
 #[test]
 fn a_learner_that_rejects_a_restored_leader_has_lost_nothing() {
     let report =
