@@ -239,6 +239,28 @@ fn segments_outside_of_the_window_change_nothing() {
     }
 }
 
+/// With this plan, a fast retransmission of the container is due when its neighbor entry would have expired.
+#[test]
+fn data_arrives_whole_after_timeouts_of_a_minute() {
+    let faults = Faults { lost: 9, doubled: 14, delayed: 6 };
+    let plan = Plan {
+        seed: 15_899_017_009_600_075_488,
+        is_ipv6: true,
+        up_bytes: 91_447,
+        down_bytes: 38_881,
+        faults,
+        faults_up: faults,
+        receive_buffer: 40_320,
+        send_buffer: 12_962,
+        speed: 19_441,
+        queue_bytes: 38_881,
+        send_queue_bytes: 3601,
+        remote_waits: true,
+        ..Plan::default()
+    };
+    World::new(plan).run_to_the_end();
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, cases: 256, ..ProptestConfig::default() })]
 

@@ -151,6 +151,8 @@ pub struct World {
     /// Highest number of bytes that were buffered because the socket was full.
     pub held_bytes_max: usize,
     held: Vec<u8>,
+    /// The gateway's last ARP reply or neighbor advertisement, and when to repeat it.
+    advertisement: Option<(Vec<u8>, Duration)>,
     to_container: Wire,
     to_gateway: Wire,
     dice: Dice,
@@ -177,6 +179,7 @@ impl World {
             connects: true,
             held_bytes_max: 0,
             held: vec![],
+            advertisement: None,
             to_container: Wire::default(),
             to_gateway: Wire::default(),
             dice: Dice(plan.seed),
@@ -221,6 +224,7 @@ impl World {
     /// Advances to the next millisecond in which something happens, and processes its events.
     fn step(&mut self) {
         let now = self.container_now();
+        self.advertise();
         while let Some(frame) = self.to_container.take(now) {
             self.container.link.received.push_back(frame);
         }
@@ -242,6 +246,17 @@ impl World {
         self.serve();
         let pause = self.pause(has_event);
         self.elapsed += pause;
+    }
+
+    /// Keeps the gateway in the container's neighbor cache, whose entries expire after a minute. If smoltcp 0.14 finds no entry for
+    /// a fast retransmission, it drops the segment and stops its retransmission timer, so the connection hangs.
+    fn advertise(&mut self) {
+        if let Some((frame, due)) = &mut self.advertisement
+            && *due <= self.elapsed
+        {
+            self.container.link.received.push_back(frame.clone());
+            *due = self.elapsed + Duration::from_secs(30);
+        }
     }
 
     /// Returns the time until the next event, at least one millisecond.
@@ -268,7 +283,7 @@ impl World {
             let mut reply = [0; 2000];
             if let Some(length) = gateway::answer(&network, &frame, &mut reply) {
                 let reply = reply[vnet_hdr::HEADER_BYTES..length].to_vec();
-                self.container.link.received.push_back(reply);
+                self.advertisement = Some((reply, self.elapsed));
             }
             return;
         };
