@@ -4,8 +4,9 @@
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
+use jiff::Timestamp;
 use rustls::Error::{AlertReceived, InvalidCertificate};
 use rustls::pki_types::ServerName;
 use rustls::{AlertDescription, CertificateError, ClientConfig};
@@ -116,8 +117,8 @@ impl fmt::Display for OutOfTime {
 
 pub(in super::super) fn utc(seconds: u64) -> impl fmt::Display {
     // Times after the year 9999 cannot be formatted.
-    let seconds = seconds.min(253_402_300_799);
-    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds))
+    let seconds = i64::try_from(seconds).unwrap_or(i64::MAX);
+    format!("{:.0}", Timestamp::from_second(seconds).unwrap_or(Timestamp::MAX))
 }
 
 pub(super) struct Link {

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use jiff::Timestamp;
 use vswitch_proto::api;
 use vswitch_proto::command::{
     Addresses, Attachment, ContainerKind, Driver, NetnsSource, NetworkKind, RATE_OPTION,
@@ -486,7 +487,8 @@ fn endpoint_settings(
 }
 
 fn rfc3339(at_ms: u64) -> String {
-    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(at_ms)).to_string()
+    let time = UNIX_EPOCH + Duration::from_millis(at_ms);
+    format!("{:.3}", Timestamp::try_from(time).unwrap_or(Timestamp::MAX))
 }
 
 #[cfg(test)]
@@ -510,5 +512,6 @@ mod tests {
             assert_eq!(roughly(Duration::from_secs(s)), text);
         }
         assert_eq!(rfc3339(1_500), "1970-01-01T00:00:01.500Z");
+        assert_eq!(rfc3339(2_000), "1970-01-01T00:00:02.000Z");
     }
 }

@@ -17,6 +17,7 @@ use std::io::{self, BufRead, BufReader, Read, Seek};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 pub(super) const ENTRY_BYTES_MAX: usize = 16 << 10;
@@ -152,7 +153,7 @@ pub(super) fn measure(mut file: &File, length: u64) -> io::Result<Amount> {
 /// Formats a time as in Docker's logs, in UTC with nanosecond precision. The strings sort chronologically. A time before 1970,
 /// which a host without a clock may report, is clamped to 1970.
 pub(crate) fn rfc3339(time: SystemTime) -> String {
-    humantime::format_rfc3339_nanos(time.max(UNIX_EPOCH)).to_string()
+    format!("{:.9}", Timestamp::try_from(time.max(UNIX_EPOCH)).unwrap_or(Timestamp::MAX))
 }
 
 #[cfg(test)]
