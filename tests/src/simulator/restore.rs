@@ -6,7 +6,7 @@
 //! # Checks
 //! - The only voter assigns no address if a learner with later changes is reachable from the start.
 //! - In the end, no leader assigns addresses while an accepted member has applied entries that the leader lacks, and that member or the
-//!   leader reports it. This cannot hold if a forgotten vote gives a term a second leader, whose entries look like the first one's.
+//!   leader reports it. This includes runs in which a forgotten vote gives a term a second leader.
 //! - Nobody reports lost changes if there are none, and the cluster then assigns addresses.
 
 use rand::RngExt as _;
@@ -170,6 +170,7 @@ impl World {
     fn check_after_restore(&mut self, victim: NodeId, is_voter: bool) -> Result<(), String> {
         let leader = self.leader();
         let (mut differing, mut reporting) = (Vec::new(), Vec::new());
+        let mut lagging = 0;
         for (node, host) in &self.hosts {
             let group = self.running(*node)?;
             let status = group.status();
@@ -181,15 +182,17 @@ impl World {
             // A learner that rejects a restored leader reports that and falls behind, even if nothing is lost.
             let is_only_behind =
                 leader == victim && host.starts.has_rejected && latest.includes(group.machine());
-            if group.machine().chain != latest.chain && !is_only_behind {
+            let differs = group.machine().chain != latest.chain;
+            lagging += u64::from(differs && is_only_behind);
+            if differs && !is_only_behind {
                 let is_named = self.running(leader)?.status().witnesses.contains(node);
                 differing.push((*node, is_named || status.is_witness || host.starts.has_rejected));
             }
         }
+        self.count_many("learners left behind", lagging);
         let is_rejected = self.hosts.values().any(|host| host.starts.has_rejected);
         let assigns = self.assigns_address();
         let failure = match differing.first() {
-            _ if self.report.counts.contains_key(DOUBLE_VOTES) => return Ok(()),
             Some((node, _)) if assigns => {
                 format!("the leader assigns addresses, but node {} has other entries", node.0)
             }

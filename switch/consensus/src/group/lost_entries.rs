@@ -19,7 +19,7 @@ use vswitch_proto::id::NodeId;
 use vswitch_proto::peer::{AppendRejected, Body, Message};
 
 use super::raft_node::RaftNode;
-use super::{Dropped, Group, NotProposed};
+use super::{Dropped, Group, NotProposed, fingerprint};
 use crate::state_machine::StateMachine;
 
 /// Number of election timeouts after its start for which the only voter waits for its learners before it assigns addresses.
@@ -113,6 +113,7 @@ fn contradicts_log(body: &Body, raft: &RaftNode) -> bool {
                 })
         }
         Body::Snapshot(snapshot) => contradicts_committed(raft, snapshot.index, snapshot.term),
+        Body::Heartbeat { commit: 0, context } => fingerprint::differs(context, raft),
         _ => false,
     }
 }

@@ -39,7 +39,7 @@
 //! A [`Group`] consists of the Raft node and its log (`raft_node`), the state machine and the membership (`applied_state`),
 //! `proposals`, `reads`, `peers` and `timers`. `ready` implements the ready cycle, `membership` the rules for membership changes,
 //! `liveness` the detection of unreachable members, `message_check` the validation of messages, and `lost_entries` the detection of
-//! a leader that was restored from a backup.
+//! a leader that was restored from a backup, with the help of `fingerprint`.
 
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -56,6 +56,7 @@ use crate::state_machine::{StateMachine, Unreadable, encode};
 
 mod applied_state;
 mod convert;
+mod fingerprint;
 mod liveness;
 mod log_cache;
 mod lost_entries;
@@ -377,7 +378,7 @@ impl<M: StateMachine> Group<M> {
             self.peers.note_heard(sender.node, now);
         }
 
-        if self.refuses_vote(&message) {
+        if self.refuses_vote(&message) || (message.term == term && fingerprint::is_answer(&message.body)) {
             return Ok(());
         }
 

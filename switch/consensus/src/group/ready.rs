@@ -24,7 +24,7 @@ use vswitch_proto::peer::{Message, Snapshot};
 use super::applied_state::AppliedState;
 use super::convert::{change_of, from_raft, snapshot_from_raft};
 use super::raft_node::RaftNode;
-use super::{Failure, Group, Output};
+use super::{Failure, Group, Output, fingerprint};
 use crate::log::is_unwritable;
 use crate::state_machine::StateMachine;
 
@@ -123,6 +123,11 @@ impl<M: StateMachine> Group<M> {
     fn dispatch(&mut self, messages: Vec<RaftMessage>, send: &mut impl FnMut(Message)) {
         for message in messages.into_iter().filter_map(from_raft) {
             if message.from == self.node && self.admit(&message) {
+                let raft = self.raft.as_ref();
+                if let Some(heartbeat) = raft.and_then(|raft| fingerprint::heartbeat_before(&message, raft)) {
+                    send(heartbeat);
+                }
+
                 send(message);
             }
         }

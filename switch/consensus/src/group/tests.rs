@@ -69,9 +69,14 @@ impl TestCluster {
 
     /// Restarts node 1, which starts an election.
     fn restart_first(&mut self) {
-        let disk = self.disks[0].clone();
-        self.groups[0] = Group::open(Store::on(move || disk.clone()), Settings::new(1)).unwrap();
+        self.restart(1);
         self.groups[0].campaign();
+    }
+
+    fn restart(&mut self, id: u64) {
+        let at = id as usize - 1;
+        let disk = self.disks[at].clone();
+        self.groups[at] = Group::open(Store::on(move || disk.clone()), Settings::new(id)).unwrap();
     }
 
     fn commit(&mut self, name: &str) {
@@ -280,6 +285,70 @@ fn restored_voter_is_detected_whether_its_log_is_shorter_or_longer() {
     }
 }
 
+/// The next term's leader sends no entries of the repeated term, because the learner seems to have them.
+#[test]
+fn restored_voter_is_detected_after_it_has_left_a_repeated_term() {
+    // Each history has the number of changes in two terms.
+    let histories = || (0..3).flat_map(|first| (0..3).map(move |second| [first, second]));
+    let run = |net: &mut TestCluster, name: &str, history: [u32; 2]| {
+        for (term, changes) in history.into_iter().enumerate() {
+            net.restart_first();
+            net.settle();
+            (0..changes).for_each(|n| net.commit(&format!("{name}{term}{n}")));
+        }
+    };
+
+    for (lost, new) in histories().skip(1).flat_map(|lost| histories().map(move |new| (lost, new))) {
+        let mut net = TestCluster::with_learner();
+        let backup = net.disks[0].image();
+        run(&mut net, "lost", lost);
+        let state = Arc::clone(net.groups[1].machine());
+
+        net.disks[0].put_image(backup);
+        net.is_restored = true;
+        net.cut_off = Some(NodeId(2));
+        run(&mut net, "new", new);
+
+        net.restart_first();
+        net.settle();
+        net.commit("later");
+        net.reconnect_learner();
+
+        assert_eq!(net.groups[0].status().witnesses, ids(&[2]), "{lost:?} {new:?}");
+        assert_eq!(*net.groups[1].machine(), state);
+    }
+}
+
+#[test]
+fn restored_voter_is_detected_after_two_voters_have_elected_it_in_the_same_term() {
+    let mut net = TestCluster::of_three();
+    let backup = net.disks[0].image();
+    net.restart(2);
+    net.restart(3);
+    net.cut_off = Some(NodeId(3));
+    net.restart_first();
+    net.settle();
+    net.commit("lost");
+    let state = Arc::clone(net.groups[1].machine());
+
+    net.disks[0].put_image(backup);
+    net.is_restored = true;
+    net.cut_off = Some(NodeId(2));
+    net.restart_first();
+    net.settle();
+    net.commit("new");
+    assert_eq!(net.groups[0].log_position(), net.groups[1].log_position());
+
+    net.restart(3);
+    net.restart_first();
+    net.settle();
+    net.cut_off = None;
+    net.beat();
+
+    assert_eq!(net.groups[0].status().witnesses, ids(&[2]));
+    assert_eq!(*net.groups[1].machine(), state);
+}
+
 #[test]
 fn restored_voter_is_detected_by_an_entry_whose_commit_the_learner_missed() {
     let mut net = TestCluster::with_learner();
@@ -322,6 +391,29 @@ fn learner_that_claims_later_entries_does_not_stop_the_leader() {
     net.change(&[MemberChange::Remove(NodeId(2))]).unwrap();
     let status = net.groups[0].status();
     assert_eq!((status.role, status.term, status.members.learners), (RaftRole::Leader, term, Vec::new()));
+}
+
+/// The leader copies the context of a read into its heartbeats to all members.
+#[test]
+fn learner_cannot_pass_a_read_off_as_a_fingerprint() {
+    let mut net = TestCluster::of_three();
+    net.start(4, InitialLog::Joiner);
+    net.change(&[MemberChange::AddLearner(NodeId(4))]).unwrap();
+    net.commit("last");
+    let Status { term, last, .. } = net.groups[0].status();
+    let context = [&last.to_be_bytes()[..], &term.to_be_bytes(), &[0; 4]].concat();
+
+    let body = Body::ReadIndex { context: context.clone() };
+    let read = Message { from: NodeId(4), to: NodeId(1), term: 0, body };
+    assert_eq!(net.groups[0].step(NodeId(4), read), Err(InvalidMessage::ReservedContext.into()));
+
+    // A leader of an earlier version relays it, but with the commit index.
+    let heartbeat = |commit| {
+        let body = Body::Heartbeat { commit, context: context.clone() };
+        Message { from: NodeId(1), to: NodeId(2), term, body }
+    };
+    assert_eq!(net.groups[1].step(NodeId(1), heartbeat(last)), Ok(()));
+    assert_eq!(net.groups[1].step(NodeId(1), heartbeat(0)), Err(Dropped::LostEntries));
 }
 
 #[test]
