@@ -506,13 +506,14 @@ impl World {
                 return Err(format!("node {}: {failure}", node.0));
             }
         }
+        // Voters receive the key. One that crashed during its promotion learns of it from its log, without a reported change.
+        let group = self.hosts[&node].group.as_ref();
+        if group.is_some_and(|group| group.members().all_voters().any(|voter| voter == node)) {
+            self.keys.insert(node);
+        }
         if output.members_changed {
             self.count("changes of the membership");
             let members = self.hosts[&node].group.as_ref().map(|group| group.members().clone());
-            // Voters receive the key.
-            if members.iter().flat_map(Members::all_voters).any(|voter| voter == node) {
-                self.keys.insert(node);
-            }
             if members.as_ref().is_some_and(Members::is_joint) {
                 self.count("joint memberships");
             }
