@@ -2,66 +2,70 @@
 //!
 //! Raft assumes that two logs are identical up to an entry with the same index and term. But a voter that was restored from a backup
 //! has forgotten its votes, so a term can be won twice, with different entries. Until a member has acknowledged its log, a leader
-//! therefore precedes each append request with a fingerprint of the log before the entries in that request.
+//! therefore precedes each append request with a fingerprint of the log before the entries in that request. It sends one more for the
+//! first acknowledgment, which can cover entries that the request did not have.
 //!
-//! The fingerprint is the context of an extra heartbeat, which commits nothing. Heartbeats also carry the contexts of reads, which
-//! learners choose, so a read must not have a context of this length.
+//! A fingerprint is the context of a ReadIndex answer with the index 0. Earlier versions ignore that message, and no leader answers a
+//! real read with that index. A heartbeat cannot carry it, because heartbeats also carry contexts that learners choose.
 
 use sha2::{Digest, Sha256};
-use vswitch_proto::peer::{Body, Message, Payload};
+use vswitch_proto::id::NodeId;
+use vswitch_proto::peer::{Body, Entry, Message, Payload};
 
 use super::raft_node::RaftNode;
 
 /// Length of the index and term with which a fingerprint begins.
 const POSITION_BYTES: usize = 16;
-const FINGERPRINT_BYTES: usize = POSITION_BYTES + 4;
+/// Length of the hash of one entry. A context has room for two.
+const HASH_BYTES: usize = 4;
 
 /// Length of the part of an entry that is hashed. A command begins with its random request ID, and can be megabytes long.
 const HASHED_BYTES_MAX: usize = 256;
 
-/// Hashes the entries from `index` back to the last one that is not empty. Returns `None` if the log lacks one of them.
+/// Hashes the last entry up to `index` that is not empty. Returns `None` if the log lacks that entry.
+///
+/// Different histories can end with the same membership change, so the hash of the last command follows if the log still has it.
 fn of_log(raft: &RaftNode, index: u64) -> Option<Vec<u8>> {
-    let mut hash = Sha256::new();
-    for earlier in (1..=index).rev() {
-        let entry = raft.entry(earlier)?;
-        let bytes = postcard::to_vec(&entry).expect("plain data into memory can always be encoded");
-        hash.update(&bytes[..bytes.len().min(HASHED_BYTES_MAX)]);
-        if entry.payload != Payload::Empty {
-            break;
-        }
-    }
+    let is_command = |entry: &Entry| matches!(entry.payload, Payload::Command(_));
+    let mut entries = (1..=index).rev().map_while(|earlier| raft.entry(earlier));
+    let last = entries.find(|entry| entry.payload != Payload::Empty)?;
+    let command = if is_command(&last) { None } else { entries.find(is_command) };
 
-    let term = raft.known_term(index)?;
-    let mut fingerprint = [&index.to_be_bytes()[..], &term.to_be_bytes(), &hash.finalize()].concat();
-    fingerprint.truncate(FINGERPRINT_BYTES);
+    let mut fingerprint = [index.to_be_bytes(), raft.known_term(index)?.to_be_bytes()].concat();
+    for entry in [last].into_iter().chain(command) {
+        let bytes = postcard::to_vec(&entry).expect("plain data into memory can always be encoded");
+        let hash = Sha256::digest(&bytes[..bytes.len().min(HASHED_BYTES_MAX)]);
+        fingerprint.extend_from_slice(&hash[..HASH_BYTES]);
+    }
     Some(fingerprint)
 }
 
-pub(super) fn is_fingerprint(context: &[u8]) -> bool {
-    context.len() == FINGERPRINT_BYTES
+/// Returns the fingerprint that must precede the outgoing `message`, if there is one.
+pub(super) fn before(message: &Message, raft: &RaftNode) -> Option<Message> {
+    let Body::Append { index, .. } = message.body else { return None };
+    Some(Message { body: for_member(message.to, index, raft)?, ..*message })
 }
 
-/// Returns the heartbeat that must precede `message`, if there is one.
-pub(super) fn heartbeat_before(message: &Message, raft: &RaftNode) -> Option<Message> {
-    let Body::Append { index, .. } = message.body else { return None };
-    if raft.progress(message.to)?.matched > 0 {
+/// Returns the fingerprint with which to answer the incoming `message`, if there is one.
+pub(super) fn in_reply_to(message: &Message, raft: &RaftNode) -> Option<Message> {
+    let Body::AppendAnswer { index, rejected: None, .. } = message.body else { return None };
+    let body = for_member(message.from, index, raft)?;
+    Some(Message { from: message.to, to: message.from, term: raft.term(), body })
+}
+
+fn for_member(member: NodeId, index: u64, raft: &RaftNode) -> Option<Body> {
+    if raft.progress(member)?.matched > 0 {
         return None;
     }
 
-    Some(Message { body: Body::Heartbeat { commit: 0, context: of_log(raft, index)? }, ..*message })
-}
-
-/// Returns whether `body` answers such a heartbeat. The `raft` crate must not see it, because it would repeat the append request.
-pub(super) fn is_answer(body: &Body) -> bool {
-    matches!(body, Body::HeartbeatAnswer { context, .. } if is_fingerprint(context))
+    Some(Body::ReadIndexAnswer { index: 0, context: of_log(raft, index)? })
 }
 
 /// Returns whether `context` is the fingerprint of a log that differs from this node's up to an entry with the same index and term.
 pub(super) fn differs(context: &[u8], raft: &RaftNode) -> bool {
-    if !is_fingerprint(context) {
-        return false;
-    }
-
     let own = context.first_chunk().and_then(|index| of_log(raft, u64::from_be_bytes(*index)));
-    own.is_some_and(|own| own[..POSITION_BYTES] == context[..POSITION_BYTES] && own != context)
+    own.is_some_and(|own| {
+        context.starts_with(&own[..POSITION_BYTES])
+            && own.iter().zip(context).any(|(own, other)| own != other)
+    })
 }

@@ -63,8 +63,13 @@ impl<M: StateMachine> Group<M> {
 
     /// Fails if `message` comes from a leader that this node must not follow. A witness also queues its answer.
     pub(super) fn check_leader(&mut self, message: &Message) -> Result<(), Dropped> {
-        let is_from_leader =
-            matches!(message.body, Body::Append { .. } | Body::Heartbeat { .. } | Body::Snapshot(_));
+        let is_from_leader = matches!(
+            message.body,
+            Body::Append { .. }
+                | Body::Heartbeat { .. }
+                | Body::Snapshot(_)
+                | Body::ReadIndexAnswer { index: 0, .. }
+        );
         if !is_from_leader {
             return Ok(());
         }
@@ -113,7 +118,7 @@ fn contradicts_log(body: &Body, raft: &RaftNode) -> bool {
                 })
         }
         Body::Snapshot(snapshot) => contradicts_committed(raft, snapshot.index, snapshot.term),
-        Body::Heartbeat { commit: 0, context } => fingerprint::differs(context, raft),
+        Body::ReadIndexAnswer { index: 0, context } => fingerprint::differs(context, raft),
         _ => false,
     }
 }

@@ -25,7 +25,6 @@ use vswitch_proto::id::NodeId;
 use vswitch_proto::peer::{Body, Entry, Members, Message, Payload, Snapshot};
 
 use super::Dropped;
-use super::fingerprint::is_fingerprint;
 use super::raft_node::RaftNode;
 use crate::state_machine::{StateMachine, Unreadable, decode};
 
@@ -119,8 +118,6 @@ pub enum InvalidMessage {
     Sender,
     #[error("the ReadIndex context is missing")]
     NoContext,
-    #[error("the ReadIndex context has a reserved length")]
-    ReservedContext,
     #[error("a node other than the leader sent TimeoutNow")]
     NotTheLeader,
 }
@@ -152,7 +149,6 @@ pub(super) fn claims(message: &Message, raft: &RaftNode) -> Result<(), InvalidMe
         Body::ReadIndex { context } | Body::ReadIndexAnswer { context, .. } if context.is_empty() => {
             Err(InvalidMessage::NoContext)
         }
-        Body::ReadIndex { context } if is_fingerprint(context) => Err(InvalidMessage::ReservedContext),
         _ => Ok(()),
     }
 }

@@ -145,7 +145,7 @@ pub struct Group<M: StateMachine> {
     timers: Timers,
     /// Log index and decoded state machine of a snapshot that was received from the leader.
     received: Option<(u64, M)>,
-    /// Rejections of candidates and leaders, to be sent in the next ready cycle.
+    /// Fingerprints and rejections of candidates and leaders, to be sent in the next ready cycle.
     outbox: Vec<Message>,
     output: Output<M::Outcome>,
     /// Size of a write that failed because the disk is full or read-only, until there is space for it.
@@ -363,6 +363,7 @@ impl<M: StateMachine> Group<M> {
         // Record acknowledgments only from the current term. This node may have had a different role in another term.
         if is_member && message.term == term {
             self.peers.note_acknowledged(&message);
+            self.outbox.extend(self.raft.as_ref().and_then(|raft| fingerprint::in_reply_to(&message, raft)));
         }
 
         match &message.body {
@@ -378,7 +379,7 @@ impl<M: StateMachine> Group<M> {
             self.peers.note_heard(sender.node, now);
         }
 
-        if self.refuses_vote(&message) || (message.term == term && fingerprint::is_answer(&message.body)) {
+        if self.refuses_vote(&message) {
             return Ok(());
         }
 

@@ -124,8 +124,8 @@ impl<M: StateMachine> Group<M> {
         for message in messages.into_iter().filter_map(from_raft) {
             if message.from == self.node && self.admit(&message) {
                 let raft = self.raft.as_ref();
-                if let Some(heartbeat) = raft.and_then(|raft| fingerprint::heartbeat_before(&message, raft)) {
-                    send(heartbeat);
+                if let Some(fingerprint) = raft.and_then(|raft| fingerprint::before(&message, raft)) {
+                    send(fingerprint);
                 }
 
                 send(message);

@@ -350,6 +350,61 @@ fn restored_voter_is_detected_after_two_voters_have_elected_it_in_the_same_term(
 }
 
 #[test]
+fn restored_voter_is_detected_after_it_has_repeated_a_membership_change() {
+    let mut net = TestCluster::with_learner();
+    net.start(3, InitialLog::Joiner);
+    let backup = net.disks[0].image();
+    let run = |net: &mut TestCluster, name: &str| {
+        net.restart_first();
+        net.settle();
+        net.commit(name);
+        net.change(&[MemberChange::AddLearner(NodeId(3))]).unwrap();
+    };
+    run(&mut net, "lost");
+
+    net.disks[0].put_image(backup);
+    net.is_restored = true;
+    net.cut_off = Some(NodeId(2));
+    run(&mut net, "new");
+    assert_eq!(net.groups[0].log_position(), net.groups[1].log_position());
+
+    net.restart_first();
+    net.settle();
+    net.reconnect_learner();
+
+    assert!(net.groups[0].status().witnesses.contains(&NodeId(2)));
+}
+
+/// A member answers a request for entries that it has committed with its commit index.
+#[test]
+fn restored_voter_is_detected_after_an_acknowledgment_of_entries_that_it_did_not_send() {
+    let mut net = TestCluster::with_learner();
+    let backup = net.disks[0].image();
+    net.restart_first();
+    net.settle();
+    net.commit("lost");
+    net.beat();
+
+    net.disks[0].put_image(backup);
+    net.is_restored = true;
+    net.restart_first();
+    let mut first = Vec::new();
+    while net.groups[0].has_ready() {
+        net.groups[0].ready(|message| first.push(message));
+    }
+    net.cut_off = Some(NodeId(2));
+    net.commit("new");
+
+    net.cut_off = None;
+    for message in first {
+        net.groups[1].step(NodeId(1), message).unwrap();
+    }
+    net.settle();
+
+    assert_eq!(net.groups[0].status().witnesses, ids(&[2]));
+}
+
+#[test]
 fn restored_voter_is_detected_by_an_entry_whose_commit_the_learner_missed() {
     let mut net = TestCluster::with_learner();
     let backup = net.disks[0].image();
@@ -403,17 +458,20 @@ fn learner_cannot_pass_a_read_off_as_a_fingerprint() {
     let Status { term, last, .. } = net.groups[0].status();
     let context = [&last.to_be_bytes()[..], &term.to_be_bytes(), &[0; 4]].concat();
 
-    let body = Body::ReadIndex { context: context.clone() };
-    let read = Message { from: NodeId(4), to: NodeId(1), term: 0, body };
-    assert_eq!(net.groups[0].step(NodeId(4), read), Err(InvalidMessage::ReservedContext.into()));
+    // Node 2 has not acknowledged the log of the next leader, whose heartbeats to it therefore commit nothing.
+    net.cut_off = Some(NodeId(2));
+    net.restart(3);
+    net.restart_first();
+    net.settle();
+    net.cut_off = None;
 
-    // A leader of an earlier version relays it, but with the commit index.
-    let heartbeat = |commit| {
-        let body = Body::Heartbeat { commit, context: context.clone() };
-        Message { from: NodeId(1), to: NodeId(2), term, body }
-    };
-    assert_eq!(net.groups[1].step(NodeId(1), heartbeat(last)), Ok(()));
-    assert_eq!(net.groups[1].step(NodeId(1), heartbeat(0)), Err(Dropped::LostEntries));
+    let read = Message { from: NodeId(4), to: NodeId(1), term: 0, body: Body::ReadIndex { context } };
+    net.groups[0].step(NodeId(4), read).unwrap();
+    net.beat();
+    net.commit("later");
+
+    assert_eq!(net.groups[0].status().witnesses, []);
+    assert!(net.groups.iter().all(|group| group.machine() == net.groups[0].machine()));
 }
 
 #[test]
