@@ -85,6 +85,7 @@ pub enum Body {
         #[serde(with = "serde_bytes")]
         context: Vec<u8>,
     },
+    /// With the index 0, this answers no read, and the context is a fingerprint of the leader's log.
     ReadIndexAnswer {
         index: u64,
         #[serde(with = "serde_bytes")]

@@ -2,8 +2,8 @@
 //!
 //! Raft assumes that two logs are identical up to an entry with the same index and term. But a voter that was restored from a backup
 //! has forgotten its votes, so a term can be won twice, with different entries. Until a member has acknowledged its log, a leader
-//! therefore precedes each append request with a fingerprint of the log before the entries in that request. It sends one more for the
-//! first acknowledgment, which can cover entries that the request did not have.
+//! therefore precedes each append request with a fingerprint of the log before the entries in that request. It also answers the
+//! first acknowledgment with one, because that can cover entries that were not in the request.
 //!
 //! A fingerprint is the context of a ReadIndex answer with the index 0. Earlier versions ignore that message, and no leader answers a
 //! real read with that index. A heartbeat cannot carry it, because heartbeats also carry contexts that learners choose.
@@ -22,7 +22,7 @@ const HASH_BYTES: usize = 4;
 /// Length of the part of an entry that is hashed. A command begins with its random request ID, and can be megabytes long.
 const HASHED_BYTES_MAX: usize = 256;
 
-/// Hashes the last entry up to `index` that is not empty. Returns `None` if the log lacks that entry.
+/// Hashes the last non-empty entry up to `index`. Returns `None` if the log lacks that entry.
 ///
 /// Different histories can end with the same membership change, so the hash of the last command follows if the log still has it.
 fn of_log(raft: &RaftNode, index: u64) -> Option<Vec<u8>> {

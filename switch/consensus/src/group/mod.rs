@@ -145,7 +145,7 @@ pub struct Group<M: StateMachine> {
     timers: Timers,
     /// Log index and decoded state machine of a snapshot that was received from the leader.
     received: Option<(u64, M)>,
-    /// Fingerprints and rejections of candidates and leaders, to be sent in the next ready cycle.
+    /// Rejections of candidates and leaders, and fingerprints, to be sent in the next ready cycle.
     outbox: Vec<Message>,
     output: Output<M::Outcome>,
     /// Size of a write that failed because the disk is full or read-only, until there is space for it.

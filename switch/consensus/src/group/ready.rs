@@ -19,7 +19,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use raft::eraftpb::{Entry as RaftEntry, EntryType, Message as RaftMessage};
-use vswitch_proto::peer::{Message, Snapshot};
+use vswitch_proto::peer::{Body, Message, Snapshot};
 
 use super::applied_state::AppliedState;
 use super::convert::{change_of, from_raft, snapshot_from_raft};
@@ -47,6 +47,10 @@ impl<M: StateMachine> Group<M> {
         self.drop_stale_proposals();
         self.append_proposals();
         self.catch_panic(Group::start_reads);
+
+        // A member must get its fingerprint before further entries. Rejections wait until their term is on disk.
+        let is_fingerprint = |message: &mut Message| matches!(message.body, Body::ReadIndexAnswer { .. });
+        self.outbox.extract_if(.., is_fingerprint).for_each(&mut send);
 
         if self.raft.as_ref().is_some_and(RaftNode::has_ready) {
             match catch_unwind(AssertUnwindSafe(|| self.turn(&mut send))) {

@@ -384,6 +384,7 @@ fn restored_voter_is_detected_after_an_acknowledgment_of_entries_that_it_did_not
     net.settle();
     net.commit("lost");
     net.beat();
+    let state = Arc::clone(net.groups[1].machine());
 
     net.disks[0].put_image(backup);
     net.is_restored = true;
@@ -394,6 +395,7 @@ fn restored_voter_is_detected_after_an_acknowledgment_of_entries_that_it_did_not
     }
     net.cut_off = Some(NodeId(2));
     net.commit("new");
+    net.commit("later");
 
     net.cut_off = None;
     for message in first {
@@ -402,6 +404,7 @@ fn restored_voter_is_detected_after_an_acknowledgment_of_entries_that_it_did_not
     net.settle();
 
     assert_eq!(net.groups[0].status().witnesses, ids(&[2]));
+    assert_eq!(*net.groups[1].machine(), state);
 }
 
 #[test]
