@@ -46,7 +46,7 @@ fn restored_nodes_are_harmless_or_reported() {
 /// With this seed, a restored voter becomes the leader. Only a learner rejects it as an old copy, and then falls behind.
 #[test]
 fn a_learner_that_rejects_a_restored_leader_has_lost_nothing() {
-    let report = run_with_restore(Setup::new(69)).unwrap_or_else(|violation| panic!("{violation}"));
+    let report = run_with_restore(Setup::new(6185)).unwrap_or_else(|violation| panic!("{violation}"));
     assert!(report.counts.contains_key("old copies rejected"), "{report:?}");
     assert!(report.counts.contains_key("learners left behind"), "{report:?}");
 }

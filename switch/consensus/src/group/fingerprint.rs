@@ -10,34 +10,33 @@
 
 use sha2::{Digest, Sha256};
 use vswitch_proto::id::NodeId;
-use vswitch_proto::peer::{Body, Entry, Message, Payload};
+use vswitch_proto::peer::{Body, CONTEXT_BYTES_MAX, Message, Payload};
 
 use super::raft_node::RaftNode;
 
 /// Length of the index and term with which a fingerprint begins.
 const POSITION_BYTES: usize = 16;
-/// Length of the hash of one entry. A context has room for two.
-const HASH_BYTES: usize = 4;
+/// Number of entries that a fingerprint covers. Different histories can end alike, with a retried request or a membership change.
+const ENTRIES_MAX: usize = CONTEXT_BYTES_MAX - POSITION_BYTES;
 
 /// Length of the part of an entry that is hashed. A command begins with its random request ID, and can be megabytes long.
 const HASHED_BYTES_MAX: usize = 256;
 
-/// Hashes the last non-empty entry up to `index`. Returns `None` if the log lacks that entry.
+/// Hashes the non-empty entries from `index` backward. Returns `None` if the log has none.
 ///
-/// Different histories can end with the same membership change, so the hash of the last command follows if the log still has it.
+/// Each entry adds one byte of the hash so far, so that logs which were compacted at different points can still be compared.
 fn of_log(raft: &RaftNode, index: u64) -> Option<Vec<u8>> {
-    let is_command = |entry: &Entry| matches!(entry.payload, Payload::Command(_));
-    let mut entries = (1..=index).rev().map_while(|earlier| raft.entry(earlier));
-    let last = entries.find(|entry| entry.payload != Payload::Empty)?;
-    let command = if is_command(&last) { None } else { entries.find(is_command) };
-
     let mut fingerprint = [index.to_be_bytes(), raft.known_term(index)?.to_be_bytes()].concat();
-    for entry in [last].into_iter().chain(command) {
+    let entries = (1..=index).rev().map_while(|earlier| raft.entry(earlier));
+
+    let mut hash = Sha256::new();
+    for entry in entries.filter(|entry| entry.payload != Payload::Empty).take(ENTRIES_MAX) {
         let bytes = postcard::to_vec(&entry).expect("plain data into memory can always be encoded");
-        let hash = Sha256::digest(&bytes[..bytes.len().min(HASHED_BYTES_MAX)]);
-        fingerprint.extend_from_slice(&hash[..HASH_BYTES]);
+        hash.update(&bytes[..bytes.len().min(HASHED_BYTES_MAX)]);
+        fingerprint.push(hash.clone().finalize()[0]);
     }
-    Some(fingerprint)
+
+    (fingerprint.len() > POSITION_BYTES).then_some(fingerprint)
 }
 
 /// Returns the fingerprint that must precede the outgoing `message`, if there is one.

@@ -350,14 +350,17 @@ fn restored_voter_is_detected_after_two_voters_have_elected_it_in_the_same_term(
 }
 
 #[test]
-fn restored_voter_is_detected_after_it_has_repeated_a_membership_change() {
+fn restored_voter_is_detected_after_it_has_repeated_the_last_changes() {
     let mut net = TestCluster::with_learner();
     net.start(3, InitialLog::Joiner);
     let backup = net.disks[0].image();
+    let retried = net.envelope("retried");
     let run = |net: &mut TestCluster, name: &str| {
         net.restart_first();
         net.settle();
         net.commit(name);
+        net.groups[0].propose(&retried).unwrap();
+        net.settle();
         net.change(&[MemberChange::AddLearner(NodeId(3))]).unwrap();
     };
     run(&mut net, "lost");
