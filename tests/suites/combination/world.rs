@@ -23,7 +23,9 @@ use super::checks::{self, Baseline, Wiretap};
 use super::commands::{Command, TOKEN_FILE, WRITE_IMPAIRMENT_FILES, first_name};
 use super::guest::Card;
 use super::hosts::{self, HOSTS, HostId, Hosts, OUTSIDER};
-use super::model::{ContainerId, ContainerKind, Endpoint, Impairment, Model, NetworkId, Serial, ipv4};
+use super::model::{
+    Container, ContainerId, ContainerKind, Endpoint, Impairment, Model, NetworkId, Serial, ipv4,
+};
 use super::rig::Rig;
 use super::script::{Eviction, Step};
 use super::vm::Vm;
@@ -447,12 +449,23 @@ fn partition_and_heal(lab: &Lab, link: &str) {
     lab.ok(&["impair", "rm", container, "--to=192.0.2.0/24"]);
 }
 
+/// Whether both containers have wires, but share none. The daemon refuses to partition them if other containers join those wires.
+fn may_be_routed(model: &Model, one: &Container, other: &Container) -> bool {
+    let wires = |container: &Container| -> BTreeSet<NetworkId> {
+        container.links.iter().map(|link| link.network).filter(|id| model.networks[id].is_wire()).collect()
+    };
+    let ones = wires(one);
+    let others = wires(other);
+    !ones.is_empty() && !others.is_empty() && ones.is_disjoint(&others)
+}
+
 /// Sets and removes a partition between a container and each other one that its host has in a network.
 fn partition_both_ways_and_heal(lab: &Lab, model: &Model, id: ContainerId, network: NetworkId) {
     let container = &model.containers[&id];
     let mut peers = Vec::new();
     for (other_id, other) in &model.containers {
-        if *other_id != id && other.host == container.host && other.link(network).is_some() {
+        let is_neighbor = *other_id != id && other.host == container.host && other.link(network).is_some();
+        if is_neighbor && !may_be_routed(model, container, other) {
             peers.push(other.reference());
         }
     }
