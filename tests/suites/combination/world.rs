@@ -449,7 +449,7 @@ fn partition_and_heal(lab: &Lab, link: &str) {
     lab.ok(&["impair", "rm", container, "--to=192.0.2.0/24"]);
 }
 
-/// Whether both containers have wires, but share none. The daemon refuses to partition them if other containers join those wires.
+/// Whether both containers have wires, but share none. The daemon refuses to partition them if other containers connect those wires.
 fn may_be_routed(model: &Model, one: &Container, other: &Container) -> bool {
     let wires = |container: &Container| -> BTreeSet<NetworkId> {
         container.links.iter().map(|link| link.network).filter(|id| model.networks[id].is_wire()).collect()

@@ -16,15 +16,16 @@ use super::raft_node::RaftNode;
 
 /// Length of the index and term with which a fingerprint begins.
 const POSITION_BYTES: usize = 16;
-/// Number of entries that a fingerprint covers. Different histories can end alike, with a retried request or a membership change.
+/// Maximum number of entries in a fingerprint. Different histories can end alike, with a retried request or a membership change.
 const ENTRIES_MAX: usize = CONTEXT_BYTES_MAX - POSITION_BYTES;
 
 /// Length of the part of an entry that is hashed. A command begins with its random request ID, and can be megabytes long.
 const HASHED_BYTES_MAX: usize = 256;
 
-/// Hashes the non-empty entries from `index` backward. Returns `None` if the log has none.
+/// Hashes the non-empty entries from `index` backward. Returns `None` if there are none, or if the entry at `index` is not on disk.
 ///
-/// Each entry adds one byte of the hash so far, so that logs which were compacted at different points can still be compared.
+/// Each entry adds one byte of the hash so far, so that logs which were compacted at different points can still be compared. If they
+/// have only one entry in common, a difference is therefore missed once in 256 times.
 fn of_log(raft: &RaftNode, index: u64) -> Option<Vec<u8>> {
     let mut fingerprint = [index.to_be_bytes(), raft.known_term(index)?.to_be_bytes()].concat();
     let entries = (1..=index).rev().map_while(|earlier| raft.entry(earlier));
