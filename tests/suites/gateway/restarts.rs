@@ -383,6 +383,29 @@ mod as_root {
         pairs.iter().for_each(|(inner, outer)| exchange(inner, outer, 100_000));
     }
 
+    /// While offloading is suspended, the host resets a peer that sends during the restart.
+    #[test]
+    fn a_waiting_program_gets_an_error_if_offloading_was_suspended() {
+        let mut site = in_kernel::site();
+        let lost = SERVER.map(|server| site.pair("c", server));
+        let idle = SERVER.map(|server| site.pair("c", server));
+        lost.iter().chain(&idle).for_each(assert_works);
+        wait_until("the connections are offloaded", || paths(&site), |paths| paths == &["kernel"; 4]);
+
+        site.lab.sh("for version in -4 -6; do ip $version rule add uidrange 4000-4000 lookup 100; done");
+        wait_until("offloading is suspended", || paths(&site), |paths| paths == &["socket"; 4]);
+
+        site.lab.kill9();
+        for mut outer in lost.iter().map(|(_, outer)| outer) {
+            outer.write_all(b"?").unwrap();
+            assert_is_reset(outer);
+        }
+        site.lab.start();
+
+        lost.iter().for_each(|(inner, _)| assert_is_reset(inner));
+        idle.iter().for_each(assert_works);
+    }
+
     #[test]
     fn a_stopping_daemon_has_no_idle_thread() {
         vswitch_needs::Need::Installed("strace").require();

@@ -32,7 +32,7 @@ const TRACK_EVERY: Duration = Duration::from_secs(1);
 /// Timeout of the conntrack entry.
 const TRACKED_FOR: Duration = Duration::from_secs(120);
 
-/// Number of keepalive probes sent on a connection after a firewall change.
+/// Number of keepalive probes sent on a connection after a firewall change or a restart.
 const PROBES: u8 = 3;
 /// Interval between keepalive probes. Linux answers at most two probes per second.
 const PROBE_PAUSE: Duration = Duration::from_millis(600);
@@ -72,6 +72,9 @@ pub(crate) struct Bypass {
     /// the connection. Packets count only once the worker has emptied its packet queue under that version, because queued packets
     /// may have passed older rules.
     counts_from_generation: u64,
+    /// Whether the peer has been silent since a restart during which the connection was not offloaded. The host resets a peer that
+    /// sends at such a time, and a container that only waits for data learns of that only through a probe.
+    may_be_lost: bool,
     probes_left: u8,
     probed_at: Option<Instant>,
     entry: Entry,
@@ -87,6 +90,7 @@ impl Bypass {
             firewall_generation: None,
             is_unverified: [!is_offloaded; 2],
             counts_from_generation: 0,
+            may_be_lost: !is_offloaded,
             probes_left: 0,
             probed_at: None,
             // If the connection was not offloaded, its entry may have been deleted to ban the peer, and must not be recreated.
@@ -128,6 +132,7 @@ impl OffloadedConnection {
             obstacle: assessment.obstacle.as_ref().map(|obstacle| obstacle.reason),
             firewall_generation: Some(policy.firewall_generation),
             is_unverified: [assessment.may_drop; 2],
+            may_be_lost: false,
             entry: Entry::Untouched,
             ..Bypass::inherited(self.bypass.is_offloaded)
         };
@@ -138,6 +143,7 @@ impl OffloadedConnection {
     /// programs nor the worker can forward its packets.
     pub fn check_host(&mut self, io: &mut Io, kernel: &mut KernelNat, cx: &Context<'_>) -> After {
         let Connection { remote, uplink, .. } = *self.translation.connection();
+        let had_obstacle = self.bypass.obstacle.is_some();
         if self.follow_route(kernel, cx) == After::End {
             return After::End;
         }
@@ -145,9 +151,12 @@ impl OffloadedConnection {
         let policy = kernel.policy();
         let generation = policy.firewall_generation;
         let may_drop = policy.for_tcp(remote).may_drop;
+        // The obstacle may have stopped the earlier probes.
+        let needs_new_probes = self.bypass.may_be_lost && had_obstacle && self.bypass.obstacle.is_none();
         // A new interface also counts as a change, because firewall rules can match on the interface.
         let is_changed = self.bypass.firewall_generation.replace(generation) != Some(generation)
-            || self.translation.connection().uplink != uplink;
+            || self.translation.connection().uplink != uplink
+            || needs_new_probes;
 
         let is_due = match self.bypass.entry {
             Entry::UpdatedAt(at) => cx.now >= at + TRACK_EVERY,
@@ -160,7 +169,9 @@ impl OffloadedConnection {
         match self.bypass.entry {
             Entry::Taken => return After::End,
             Entry::Missing if is_changed => self.verify_as_new(generation),
-            _ if is_changed && may_drop => self.bypass.verify_again(generation, PROBES),
+            _ if is_changed && (may_drop || self.bypass.may_be_lost) => {
+                self.bypass.verify_again(generation, PROBES);
+            }
             _ if is_changed => self.bypass.is_unverified = [false; 2],
             _ => {}
         }
@@ -272,11 +283,16 @@ impl OffloadedConnection {
 
     /// Prompts the container for an ACK if a keepalive probe is due. See [`Bypass::is_probing`].
     fn probe(&mut self, io: &mut Io, cx: &Context<'_>) {
+        // A probe would recreate the conntrack entry of a banned client, and the worker cannot read the rules of iptables-legacy.
+        let may_lift_ban = self.is_published() && !matches!(self.bypass.entry, Entry::UpdatedAt(_));
         let bypass = &mut self.bypass;
+        let may_probe_despite_obstacle =
+            bypass.may_be_lost && !may_lift_ban && bypass.address_missing_since.is_none();
+
         let is_due = bypass.probed_at.is_none_or(|at| cx.now >= at + PROBE_PAUSE);
         if is_due
             && bypass.probes_left > 0
-            && bypass.reason() == Some(SocketReason::Blocked)
+            && (may_probe_despite_obstacle || bypass.reason() == Some(SocketReason::Blocked))
             && State::of(&self.sent) != State::Connecting
         {
             (bypass.probes_left, bypass.probed_at) = (bypass.probes_left - 1, Some(cx.now));
@@ -287,8 +303,10 @@ impl OffloadedConnection {
     /// Records that the host's firewall accepted one of the connection's packets, other than the initial SYN. Offloads the
     /// connection if nothing else prevents that.
     pub fn record_passed(&mut self, direction: Direction, kernel: &mut KernelNat, now: Instant) {
-        let may_be_outdated = matches!(direction, Direction::Inbound)
-            && kernel.drained_generation < self.bypass.counts_from_generation;
+        let is_inbound = matches!(direction, Direction::Inbound);
+        self.bypass.may_be_lost &= !is_inbound;
+
+        let may_be_outdated = is_inbound && kernel.drained_generation < self.bypass.counts_from_generation;
         if may_be_outdated || !std::mem::take(&mut self.bypass.is_unverified[direction as usize]) {
             return;
         }
