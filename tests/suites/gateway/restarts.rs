@@ -383,24 +383,50 @@ mod as_root {
         pairs.iter().for_each(|(inner, outer)| exchange(inner, outer, 100_000));
     }
 
-    /// While offloading is suspended, the host resets a peer that sends during the restart.
-    #[test]
-    fn a_waiting_program_gets_an_error_if_offloading_was_suspended() {
-        let mut site = in_kernel::site();
+    /// Suspends offloading with a routing rule, and kills the daemon. Returns the connections whose peers then sent data, which the
+    /// host answered with a reset, and the idle connections.
+    fn kill_while_suspended(site: &mut Site) -> [[Pair; 2]; 2] {
         let lost = SERVER.map(|server| site.pair("c", server));
         let idle = SERVER.map(|server| site.pair("c", server));
         lost.iter().chain(&idle).for_each(assert_works);
-        wait_until("the connections are offloaded", || paths(&site), |paths| paths == &["kernel"; 4]);
+        wait_until("the connections are offloaded", || paths(site), |paths| paths == &["kernel"; 4]);
 
         site.lab.sh("for version in -4 -6; do ip $version rule add uidrange 4000-4000 lookup 100; done");
-        wait_until("offloading is suspended", || paths(&site), |paths| paths == &["socket"; 4]);
+        wait_until("offloading is suspended", || paths(site), |paths| paths == &["socket"; 4]);
 
         site.lab.kill9();
         for mut outer in lost.iter().map(|(_, outer)| outer) {
             outer.write_all(b"?").unwrap();
             assert_is_reset(outer);
         }
+
+        [lost, idle]
+    }
+
+    #[test]
+    fn a_waiting_program_gets_an_error_if_offloading_was_suspended() {
+        let mut site = in_kernel::site();
+        let [lost, idle] = kill_while_suspended(&mut site);
         site.lab.start();
+
+        lost.iter().for_each(|(inner, _)| assert_is_reset(inner));
+        idle.iter().for_each(assert_works);
+    }
+
+    #[test]
+    fn a_waiting_program_gets_an_error_when_its_route_returns() {
+        let mut site = in_kernel::site();
+        let [lost, idle] = kill_while_suspended(&mut site);
+        for server in SERVER {
+            site.lab.sh(&format!("ip route add unreachable {server}"));
+        }
+
+        // The new daemon uses up its probes meanwhile.
+        site.lab.start();
+        std::thread::sleep(Duration::from_secs(4));
+        for server in SERVER {
+            site.lab.sh(&format!("ip route del unreachable {server}"));
+        }
 
         lost.iter().for_each(|(inner, _)| assert_is_reset(inner));
         idle.iter().for_each(assert_works);

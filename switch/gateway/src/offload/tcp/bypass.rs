@@ -143,7 +143,7 @@ impl OffloadedConnection {
     /// programs nor the worker can forward its packets.
     pub fn check_host(&mut self, io: &mut Io, kernel: &mut KernelNat, cx: &Context<'_>) -> After {
         let Connection { remote, uplink, .. } = *self.translation.connection();
-        let had_obstacle = self.bypass.obstacle.is_some();
+        let last_obstacle = self.bypass.obstacle;
         if self.follow_route(kernel, cx) == After::End {
             return After::End;
         }
@@ -151,8 +151,8 @@ impl OffloadedConnection {
         let policy = kernel.policy();
         let generation = policy.firewall_generation;
         let may_drop = policy.for_tcp(remote).may_drop;
-        // The obstacle may have stopped the earlier probes.
-        let needs_new_probes = self.bypass.may_be_lost && had_obstacle && self.bypass.obstacle.is_none();
+        // The last obstacle, such as a missing route, may have stopped the earlier probes.
+        let needs_new_probes = self.bypass.may_be_lost && self.bypass.obstacle != last_obstacle;
         // A new interface also counts as a change, because firewall rules can match on the interface.
         let is_changed = self.bypass.firewall_generation.replace(generation) != Some(generation)
             || self.translation.connection().uplink != uplink
