@@ -70,9 +70,12 @@ impl Inspector {
         for is_ipv6 in [false, true] {
             let rules = routing::rules(is_ipv6);
             has_port_rules |= rules.iter().flatten().any(|rule| rule.matches_ports);
+
+            let legacy_obstacle = legacy_table(is_ipv6);
+            let has_legacy_table = legacy_obstacle.is_some();
             let obstacle = match &rules {
                 _ if has_ipsec => Some(obstacle(SocketReason::Ipsec, "the host has IPsec policies".into())),
-                Ok(rules) => rules.iter().find_map(routing::Rule::obstacle).or_else(|| legacy_table(is_ipv6)),
+                Ok(rules) => rules.iter().find_map(routing::Rule::obstacle).or(legacy_obstacle),
                 Err(error) => {
                     Some(obstacle(SocketReason::Rule, format!("cannot read the ip rules: {error}")))
                 }
@@ -80,6 +83,7 @@ impl Inspector {
 
             for assessment in [&mut tcp, &mut udp].map(|both| &mut both[usize::from(is_ipv6)]) {
                 assessment.obstacle = obstacle.clone().or(assessment.obstacle.take());
+                assessment.has_legacy_table = has_legacy_table;
             }
         }
 
@@ -101,6 +105,7 @@ fn assess_firewall(ruleset: &io::Result<Ruleset>) -> [[Assessment; 2]; 2] {
             may_drop: true,
             is_stateful: true,
             has_nat: true,
+            ..Assessment::default()
         },
     };
     [Protocol::Tcp, Protocol::Udp].map(|protocol| [false, true].map(|is_ipv6| assess(protocol, is_ipv6)))

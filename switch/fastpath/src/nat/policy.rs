@@ -26,6 +26,8 @@ pub struct Assessment {
     pub is_stateful: bool,
     /// Whether the firewall has a NAT chain.
     pub has_nat: bool,
+    /// Whether an iptables-legacy table is loaded. Its rules are not read.
+    pub has_legacy_table: bool,
 }
 
 /// A snapshot of the host's firewall, routing rules, IPsec policies and tc filters.

@@ -231,7 +231,7 @@ impl OffloadedConnection {
         let connection = *self.translation.connection();
         let Connection { host, remote, .. } = connection;
         let policy = kernel.policy();
-        let Assessment { is_stateful, has_nat, .. } = *policy.for_tcp(remote);
+        let Assessment { is_stateful, has_nat, has_legacy_table, .. } = *policy.for_tcp(remote);
         let generation = policy.firewall_generation;
 
         // A retransmitted SYN must not count as established.
@@ -242,8 +242,9 @@ impl OffloadedConnection {
         let tracking = if is_stateful { Some(&mut kernel.tracking) } else { kernel.tracking(now) };
         let Some(tracking) = tracking else { return };
         // With a stateful firewall, creating a conntrack entry would bypass the rules for new connections, so only an inherited
-        // entry is recreated. Otherwise, an entry is needed only if the host has NAT rules.
-        let may_create = if is_stateful { self.bypass.entry == Entry::Inherited } else { has_nat };
+        // entry is recreated. Otherwise, an entry is needed only if the host has NAT rules. A legacy table may be stateful too.
+        let may_create =
+            if is_stateful { self.bypass.entry == Entry::Inherited } else { has_nat && !has_legacy_table };
         let updated = tracking.establish(client_and_server(&connection), TRACKED_FOR, may_create);
 
         self.bypass.entry = match updated.map_err(|error| error.kind()) {

@@ -163,13 +163,42 @@ fn a_ban_ends_connections_whose_conntrack_entries_are_deleted() {
     site.lab.sh("nft add rule inet t c meta l4proto tcp drop; conntrack -F");
     let inbound: Vec<_> = pairs.into_iter().filter(|pair| pair.name.ends_with("inbound")).collect();
     wait_until("they are checked", || comparison.reasons(&inbound), |all| *all == [BLOCKED[0]; 2]);
-    // A restart does not lift the ban. The new daemon checks connections after half a second.
+    assert_restart_keeps_ban(&mut comparison, &inbound);
+}
+
+/// The daemon creates conntrack entries for the sake of NAT chains, and cannot tell whether a legacy table relies on them.
+#[test]
+fn a_ban_in_a_legacy_table_holds_beside_a_nat_chain() {
+    let mut comparison = Comparison::new();
+    let lab = &comparison.site.lab;
+    lab.sh(
+        "nft 'table inet t { chain c { type nat hook postrouting priority 100; udp dport 9 masquerade; }; }'",
+    );
+    // The daemon leaves conntrack alone while its table is empty.
+    lab.sh("conntrack -I -p udp -s 192.0.2.8 -d 192.0.2.9 --sport 9 --dport 9 -t 600");
+    let pairs = comparison.offloaded_pairs();
+
+    lab.sh(
+        "for ip in ip ip6; do ${ip}tables-legacy -A INPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT; done",
+    );
+    wait_until("they are checked", || comparison.reasons(&pairs), |all| *all == ["firewall rule"; 4]);
+    lab.sh("for ip in ip ip6; do ${ip}tables-legacy -A INPUT -p tcp -j DROP; done
+        for family in ipv4 ipv6; do conntrack -D -f $family -p tcp; done");
+
+    let inbound: Vec<_> = pairs.into_iter().filter(|pair| pair.name.ends_with("inbound")).collect();
+    assert_restart_keeps_ban(&mut comparison, &inbound);
+}
+
+/// Restarts the daemon, and checks that the clients of these connections still cannot reach their servers.
+fn assert_restart_keeps_ban(comparison: &mut Comparison, inbound: &[Pair]) {
     comparison.site.lab.term();
     comparison.site.lab.start();
+    // The new daemon checks connections after half a second.
     thread::sleep(3 * SILENCE);
+
     inbound.iter().for_each(|pair| (&pair.far).write_all(b"?").unwrap());
     thread::sleep(SILENCE);
-    for Pair { name, near, .. } in &inbound {
+    for Pair { name, near, .. } in inbound {
         near.set_nonblocking(true).unwrap();
         assert!(near.peek(&mut [0]).is_err(), "{name}");
     }
