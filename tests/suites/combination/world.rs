@@ -250,7 +250,7 @@ impl World {
             }
             let output = lab.ctl(&line.split(' ').collect::<Vec<_>>());
             // The checks will show whether the earlier attempt really had the whole effect.
-            let was_done = is_repeated && Some(output.code) == exit_code_if_done(command);
+            let was_done = is_repeated && exit_codes_if_done(command, &self.model).contains(&output.code);
             assert!(output.code == 0 || output.code == NO_QUORUM || was_done, "{line}: {output:?}");
             is_repeated = true;
             ensure!(output.code != NO_QUORUM, "{line}: {output:?}");
@@ -420,19 +420,26 @@ impl World {
     }
 }
 
-/// Returns the exit code with which a command fails if it has already taken effect.
-fn exit_code_if_done(command: &Command) -> Option<i32> {
+/// Returns the exit codes with which a command can fail if it has already taken effect.
+fn exit_codes_if_done(command: &Command, model: &Model) -> &'static [i32] {
+    let is_host_with_one_network =
+        |container: &Container| container.kind == ContainerKind::Host && container.links.len() == 1;
+
     match command {
+        // Once the host has left its last network, a second change removes its record.
+        Command::Disconnect(id, _) if is_host_with_one_network(&model.containers[id]) => {
+            &[CONFLICT, NOT_FOUND]
+        }
         Command::CreateNetwork(_)
         | Command::Connect(..)
         | Command::Disconnect(..)
         | Command::Publish(..)
         | Command::Join(_)
-        | Command::JoinBehindNat(_) => Some(CONFLICT),
+        | Command::JoinBehindNat(_) => &[CONFLICT],
         Command::RemoveNetwork(..) | Command::Remove(_) | Command::Rename(..) | Command::Unpublish(..) => {
-            Some(NOT_FOUND)
+            &[NOT_FOUND]
         }
-        _ => None,
+        _ => &[],
     }
 }
 
