@@ -162,8 +162,12 @@ impl Candidate {
         {
             self.round_trips = [arrival.saturating_duration_since(asked_at), self.round_trips[0]];
         }
+
         self.state = match self.state {
-            _ if reply.is_some() => PathState::Working { answered_at: now },
+            // After a pause of this node, an old reply must not postpone the keepalive that opens its router again.
+            _ if let Some(arrival) = reply => {
+                PathState::Working { answered_at: now.min(arrival + ECHO_DELAY_MAX) }
+            }
             PathState::Unconfirmed { since } | PathState::Probing { since }
                 if now >= since + ANSWER_TIMEOUT =>
             {

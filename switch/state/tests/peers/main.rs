@@ -60,6 +60,14 @@ fn random_faults_break_no_rule() {
     check_seeds("0..60", |seed| rules::check(&Scenario::from_seed(seed)));
 }
 
+/// The pause begins after the relay has answered an echo request, and before the node has noticed the reply.
+#[test]
+fn a_reply_from_before_a_pause_does_not_delay_the_next_keepalive() {
+    let machines = [client(Server, FollowsDns), replica(Home), Machine { client: Busy, ..replica(Home) }];
+    let paused = scenario(&machines, &[(&[Fault::Pause(1)], 75)]);
+    rules::check(&Scenario { shares_port: true, ..paused });
+}
+
 #[test]
 fn opening_a_firewall_for_a_while_loses_no_frame() {
     for closed in [&[], UDP_PORTS] {
