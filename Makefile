@@ -315,9 +315,11 @@ bench-impairments: ## compare impaired links with their settings and with publis
 	$(LAB) $(RELEASE)/vswitch-perf impairments $(BENCH_ARGS)
 
 # As in BUILD_TESTS, the programs and the tests share one build. A failure is not retried, because a retry would use other seeds.
+# nextest runs offline, and needs the dependencies of the whole workspace, including the packages that this build leaves out.
 SOAK_TESTS = --locked --release -p vswitch -p vswitch-tests --test quick --test suites
 soak: ## run the random tests with new seeds for SECONDS (600) each, and the tests that are too long for test-all (90 minutes plus the build)
 	@packaging/setup test nextest $(if $(LAB),,docker newer)
+	@$(CARGO) fetch --locked --target host-tuple
 	@$(HUGE_PAGES) $(CARGO) build $(SOAK_TESTS) --bins && rm -rf $(PASSES)
 	@$(PASS) "long tests" env TEST_ALL=yes SOAK_SECONDS=$(SECONDS) $(LAB) \
 	  $(CARGO) nextest run --offline $(SOAK_TESTS) -P soak -j $$((($(JOBS) + 1) / 2)) --run-ignored only \
