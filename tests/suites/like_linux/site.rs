@@ -6,6 +6,7 @@ use std::ops::Range;
 use nix::sched::sched_getcpu;
 use vswitch_needs::Need;
 use vswitch_tests::cluster::{self, address, address_v6};
+use vswitch_tests::lab::FABRIC;
 use vswitch_tests::lan::netns;
 use vswitch_tests::netns::{PATIENT_NEIGHBOR_S, set_neighbor_patience};
 use vswitch_tests::wait::wait_until;
@@ -214,8 +215,9 @@ impl Site {
             );
         }
         if topology == Topology::Overlay && path.mode == Mode::Root {
-            let info = || cluster.labs[1].ok(&["info"]);
-            wait_until("the kernel receives VXLAN", info, |info| info.contains("Received By: the kernel"));
+            for lab in &cluster.labs {
+                prepare_vxlan_device(lab, link);
+            }
         }
         Site { offloads_udp: path.has_kernel_nat(), ..Site::new(topology, containers, hosts, cluster) }
     }
@@ -382,6 +384,17 @@ fn create_network(lab: &Lab, topology: Topology, mtu: usize) {
     };
     let command = format!("network create {options} -o com.docker.network.driver.mtu={mtu} net");
     lab.ok_again(&command.split(' ').collect::<Vec<_>>());
+}
+
+fn prepare_vxlan_device(lab: &Lab, link: Link) {
+    let info = || lab.ok(&["info"]);
+    wait_until("the kernel receives VXLAN", info, |info| info.contains("Received By: the kernel"));
+
+    // A plain veth link delivers the sender's own buffers, and TCP still shares some of them. With GRO, those overtake the others in
+    // any VXLAN device, which is why `linux_network` turns it off too.
+    if !link.has_network_cards {
+        lab.sh(&format!("nsenter --net={FABRIC} ethtool -K vxlan4789 gro off"));
+    }
 }
 
 fn attach_host(lab: &Lab) -> End {
