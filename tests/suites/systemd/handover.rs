@@ -413,7 +413,7 @@ fn only_the_daemon_has_the_descriptors(service: &Service<'_>) {
 
     let init = service.pid("late");
     let shim = service.sh(&format!("ps -o ppid= -p {init}"));
-    let open = service.machine.sh(&format!("ls -l /proc/{init}/fd /proc/{}/fd", shim.trim()));
+    let open = service.machine.wait_for(&format!("ls -l /proc/{init}/fd /proc/{}/fd", shim.trim()));
     assert!(!open.contains(TAP_PATH) && !open.contains("vswitch-handover"), "{open}");
     service.sh("vswitchctl rm -f late");
 }

@@ -99,7 +99,8 @@ fn with_docker_stopped(machine: &Systemd, restore: impl FnOnce()) {
 fn assert_restored(machine: &Systemd) {
     let networks = machine.sh("vswitchctl network ls --format '{{.Name}}'");
     assert!(networks.contains("saved\n") && !networks.contains("later\n"), "{networks}");
-    let open_files = machine.sh("ls -l /proc/$(systemctl show --value -p MainPID vswitchd)/fd");
+    // `ls` fails if the daemon closes a file at that moment.
+    let open_files = machine.wait_for("ls -l /proc/$(systemctl show --value -p MainPID vswitchd)/fd");
     assert!(!open_files.contains("vswitch.old-"), "{open_files}");
 
     machine.sh("docker exec web ip link show eth0");
