@@ -75,6 +75,12 @@ paths! {
     attached_host_as_root: AttachedHost Root,
 }
 
+/// Only with network cards does the comparison leave GRO on in the daemon's VXLAN device.
+#[test]
+fn overlay_as_root_with_network_cards() {
+    run(path("overlay_as_root"), FIXED_SEEDS[1], STEPS);
+}
+
 fn path(name: &str) -> Path {
     *PATHS.iter().find(|path| path.name == name).unwrap()
 }

@@ -390,8 +390,8 @@ fn prepare_vxlan_device(lab: &Lab, link: Link) {
     let info = || lab.ok(&["info"]);
     wait_until("the kernel receives VXLAN", info, |info| info.contains("Received By: the kernel"));
 
-    // A plain veth link delivers the sender's own buffers, and TCP still shares some of them. With GRO, those overtake the others in
-    // any VXLAN device, which is why `linux_network` turns it off too.
+    // A plain veth link passes on the sender's buffers without copying them, and some are clones of those that TCP keeps for
+    // retransmission. Clones bypass a VXLAN device's GRO queue and can overtake other segments, so turn GRO off, as `linux_network` does.
     if !link.has_network_cards {
         lab.sh(&format!("nsenter --net={FABRIC} ethtool -K vxlan4789 gro off"));
     }
