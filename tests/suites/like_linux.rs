@@ -75,7 +75,7 @@ paths! {
     attached_host_as_root: AttachedHost Root,
 }
 
-/// Only with network cards does the comparison leave GRO on in the daemon's VXLAN device.
+/// Covers the daemon's VXLAN device with GRO on. The fixed seed of `overlay_as_root` has a plain link, where the test turns it off.
 #[test]
 fn overlay_as_root_with_network_cards() {
     run(path("overlay_as_root"), FIXED_SEEDS[1], STEPS);
